@@ -128,7 +128,7 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     for number, panel in enumerate(chart.panels):
         axes = drawn.add_subplot(num_rows, num_columns, number + 1)
         _draw_panel(axes, chart, panel)
-        if number % num_columns:
+        if number % num_columns:  # Only the first column labels the shared y axis.
             axes.set_ylabel("")
             axes.tick_params(labelleft=False)
         # The constants allow for the labels and ticks around the axes.
@@ -192,6 +192,7 @@ def draw_on(ax: Any, figure: Figure) -> None:
     _lay_out(root, all_axes)
     _separate_ticks(root, all_axes)
     listed = legends.entries(chart.panels)
+    # These are the paragraphs of the legend's title. The note is like "mean of 3 seeds; bars: ...".
     notes = [*chart.note.split("; "), *(f"{escaping.one_line(text)}." for text in figure.warnings)]
     if listed:
         for axes in all_axes:
@@ -231,7 +232,7 @@ def _put_legend_below(
     listed: Sequence[legends.Entry],
     notes: Sequence[str],
 ) -> None:
-    """Adds a legend below the lowest axes. If that would halve their height, the figure grows."""
+    """Adds a legend below the lowest axes. If it takes over 30% of their height, the figure grows."""
     axes = min(all_axes, key=lambda axes: round(axes.bbox.y0))
     points_per_pixel = _POINTS / root.dpi
     frame = cast(Bbox, axes.get_tightbbox(bbox_extra_artists=[]))
@@ -253,7 +254,8 @@ def _put_legend_below(
     lacking_pixels = needed_pixels - 0.3 * axes.bbox.height
     if lacking_pixels > 0:
         root.set_figheight(root.get_figheight() * (1 + lacking_pixels / axes.bbox.height))
-    # A constrained layout starts from these positions, and gives up if the legend is far outside.
+    # The lowest axes shrink from below to make room. This is done for a constrained layout too, since
+    # it starts from these positions, and gives up if the legend is far outside the figure.
     if not isinstance(root.get_layout_engine(), TightLayoutEngine):
         for other in all_axes:
             if round(other.bbox.y0) == round(axes.bbox.y0):
@@ -332,7 +334,7 @@ def _has_crowded_ticks(axes: Axes) -> bool:
 def _draw_panel(axes: Axes, chart: Chart, panel: Panel) -> None:
     """Draws a panel without its legend on axes, which may be a user's."""
     x = panel.x or chart.x
-    # By default, a line would run off to a zero from the point beside it.
+    # A logarithmic axis masks zeros. By default, it would draw a line off the chart towards each zero.
     if x.is_log:
         axes.set_xscale("log", nonpositive="mask")
     if chart.y.is_log:
@@ -362,7 +364,7 @@ def _draw_series(axes: Axes, series: Series, number: int, count: int) -> None:
         markevery=(number % stride, stride),  # Staggered markers do not hide each other.
         **legends.line_style(series, min(matplotlib.rcParams["font.size"], 10)),
     )
-    if len(series.band[0]) and series.is_points:
+    if len(series.band[0]) and series.is_points:  # Without a band, both edges are empty.
         bars = np.abs(np.array(series.band) - series.y)
         axes.errorbar(series.x, series.y, bars, fmt="none", color=series.color, lw=1, capsize=2)
     elif len(series.band[0]):

@@ -223,7 +223,9 @@ class TableResults:
         exported = Path(os.path.expanduser(export)) if export else None
         with in_python():
             results = self._results
-            if not results.has_single_runs:  # the folder may hold other tables too
+            if not results.has_single_runs:
+                # The folder is read again, since it may hold other tables too. A table without a
+                # `copy` has no TOML: it was made from the records, and will be made from them again.
                 results = Results.of_folder(
                     self.path, [table for table in results.tables if table.copy]
                 )
@@ -279,6 +281,7 @@ class TableResults:
             )
         rows_of_tables: list[list[RowRuns]] = []
         for table in tables:
+            # A part holds the runs of one length. Full length comes first, then the longest.
             for part in self._results.parts(table).values():
                 chosen = [runs for runs in part if runs.row.aliases & wanted]
                 if chosen:

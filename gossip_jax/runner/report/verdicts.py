@@ -49,8 +49,8 @@ def _listed(names: Sequence[str]) -> str:
 def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> str:
     """Returns the sentences on the row with the best mean. `names` holds each row's name by its label.
 
-    That row is called the best only if its printed score differs from every other row's, and its
-    paired intervals exclude 0.
+    That row is called the best only if its printed score differs from every other row's, its paired
+    intervals exclude 0, and none of its seeds is missing.
     """
     metric = rows[0].table.metric
     of = rows[0].main_score
@@ -80,7 +80,7 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> st
     if close_rivals:
         doubt = f"these runs do not separate it from {_listed(close_rivals)}"
         return f"{text} {scope_phrase} none has a better mean, but {doubt}."
-    if leader.missing_seeds:  # earlier releases left no note of a diverged seed
+    if leader.missing_seeds:  # Such a seed may have diverged, of which earlier releases left no note.
         return f"{text} {scope_phrase} none has a better mean, but some of its seeds are missing."
     return (
         f"{text} {scope_phrase} it is the best: its paired 95% interval against each "

@@ -63,6 +63,7 @@ def _second_momentum(setup: RunSpec) -> str | None:
     """Warns of SGD's momentum under a protocol that brings a momentum itself."""
     config = setup.config
     momentum = config.optimization.momentum
+    # Such a protocol is known by its default of 0 for SGD's momentum.
     if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
         return None
     return (
@@ -88,6 +89,7 @@ def _disconnected(setup: RunSpec) -> str | None:
     else:
         cause = "without the lost workers, "
         remaining_graph = graph.subgraph(workers)
+    # The graph is first tested alone: with a period of 1, and workers that skip no steps.
     components = connected_components(remaining_graph, 1, (1,) * len(workers))
     reason = f"{graph.name} does not connect them"
     if len(components) == 1 and is_paced:
@@ -183,7 +185,7 @@ def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
 def _weight_drains(setup: RunSpec) -> str | None:
     """Warns if fast workers on a directed graph give away their push-sum weight."""
     pace = setup.config.faults.pace
-    if not (setup.config.spec.conserved and pace):
+    if not (setup.config.spec.conserved and pace):  # Push-sum's weights are a conserved state.
         return None
     fastest_workers = [worker for worker, interval in enumerate(pace) if interval == min(pace)]
     fastest = setup.draw.graph.subgraph(fastest_workers)
@@ -248,7 +250,7 @@ def _wire_bits_save_little(setup: RunSpec) -> str | None:
     if sent_bytes < 2 * ideal_bytes:
         return None
     remedy = ""
-    if sent_bytes > ideal_bytes * 16 / bits:
+    if sent_bytes > ideal_bytes * 16 / bits:  # the bytes of a replica with 16 bits an entry
         remedy = f". {flag('wire_dtype', 'bfloat16')} in its place sends less"
     return (
         f"{flag('wire_bits', bits)} sends {sent_bytes / uncoded_bytes:.0%} of a replica's "
@@ -288,9 +290,11 @@ def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
     # Each row is an interval in which the shares are constant, and each column is a worker.
     steps_by_interval = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
     steps_taken = steps_by_interval.sum(axis=0)
+    # A replica's weight is its worker's share only with `--worker-weights steps`. Otherwise it is the
+    # worker's number of examples, or the same for all.
     if setup.config.communication.worker_weights != "steps":
         weights = np.ones(weights.shape) * (1 if setup.examples is None else setup.examples)
-    # A slow worker takes fewer steps, and its replica weighs less in each exchange.
+    # A worker's influence is its steps, each times its replica's part of the total weight.
     influence = (steps_by_interval * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
     settings = setup.config.training
     clauses: list[str] = []
@@ -351,12 +355,14 @@ def _wasted_bytes(setup: RunSpec) -> str | None:
     # No route wastes bytes if each connects at most one pair of workers.
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None
+    # The rounds are drawn with a period of 1, so that the period makes none of them silent.
     rounds = drawn_rounds.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
     sampled_traffic = traffic.point_to_point(rounds, np.zeros(1))
     sent_bytes = sampled_traffic.bytes_sent.sum()
     needed_bytes = sampled_traffic.bytes_needed.sum()
     if sent_bytes <= 2 * needed_bytes:
         return None
+    # A worker picks a peer with probability p and is picked as often, so a round gives it 2p contacts.
     period = max(round(config["period"] / (2 * config["p"])), 1)
     return (
         "one contact makes a whole matching of workers send, so this run sends "
@@ -396,7 +402,9 @@ def _narrow_parameters(setup: RunSpec) -> str | None:
     config = setup.config
     step = setup.engine.program.step
     params = setup.engine.worker_state.params
-    if step.usage.accepted_by_wrapper is not None:  # A wrapper may hold master weights.
+    # If the task wraps its optimizer, the arrays that the wrapper passes on are checked, since they may
+    # be master weights in float32. The first of the step's `parts` is the learning rate.
+    if step.usage.accepted_by_wrapper is not None:
         params = optimizer_needs.inside_wrapper(config, step.parts(config.traced)[0], params)
     narrow = {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}
     if not narrow:
@@ -425,7 +433,11 @@ def _statistics(setup: RunSpec) -> str | None:
 
 
 def _three_axes(setup: RunSpec) -> str | None:
-    """Warns of arrays with three axes, which may be stacked layers, under a layer-wise optimizer."""
+    """Warns of arrays with three axes, which may be stacked layers, under a layer-wise optimizer.
+
+    Muon always warns, since it leaves such arrays to Adam. The other optimizers warn only for a task
+    from `--task` that does not say which of its arrays are stacked.
+    """
     config = setup.config
     name = config["optimizer"]
     if name not in LAYERWISE or not config["layerwise"]:
@@ -436,7 +448,7 @@ def _three_axes(setup: RunSpec) -> str | None:
         return None
     layer_axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)])
     stacked_leaves = jax.tree.leaves(stacked_axes)
-    if stacked_leaves:
+    if stacked_leaves:  # True marks an array whose first axis counts layers. That axis is subtracted.
         layer_axes = layer_axes - stacked_leaves
     num_arrays = (layer_axes == 3).sum()
     if not num_arrays:

@@ -53,6 +53,7 @@ def call(quiet: bool) -> Iterator[Console]:
     loading.forget_edited()
     user_objects.forget_graphs()
     retracing.begin_call()
+    # The call does not freeze if the caller has, since `gc.unfreeze` would undo the caller's freeze.
     should_freeze = gc.get_freeze_count() < _FROZEN_BY_PYTHON
     if should_freeze:
         gc.freeze()  # The collector then scans only the objects that the call creates.
@@ -98,4 +99,6 @@ def _clear_frames(raised: BaseException) -> None:
                 with contextlib.suppress(RuntimeError):  # The frame is still running.
                     frame.clear()
         if error.__suppress_context__ and error.__cause__ is None:
-            error.__context__ = None  # A cleared frame may still refer to its function's closure.
+            # The context is hidden by `from None`, so it can go. Clearing its frames is not enough,
+            # since a cleared frame may still refer to its function's closure.
+            error.__context__ = None

@@ -204,7 +204,7 @@ class EpochProgress:
         self._is_settled = False  # whether an epoch has ended, after which everything is compiled
         self._cell = cell_of(console)
         self._has_bar = has_bars(console) or self._cell is not None
-        self._status = ""
+        self._status = ""  # the text on the loss, rate, score and time; empty until a rate is measured
         self._first_step = done
         self._seconds: tuple[float, float] | None = None  # the expected total and remaining time
         self._printed = self._began  # when the last line of any sort was printed

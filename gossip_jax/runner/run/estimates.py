@@ -102,7 +102,7 @@ def _other_traffic(setup: RunSpec, protocol_bytes: float) -> str:
     num_validations = math.ceil(settings.epochs / settings.validate_every)
     # Each validation before the last one may form the mean replica too.
     earlier_bytes = (num_validations - 1) * bytes_per_mean(is_coded=False)
-    if settings.evaluate_mean == "auto":
+    if settings.evaluate_mean == "auto":  # They then do so only within a share of the protocol's bytes.
         earlier_bytes = min(earlier_bytes, MEAN_SHARE * protocol_bytes)
     other_bytes = earlier_bytes + bytes_per_mean(mean_replica.is_final_coded(setup))
     # The workers outside process 0 send their models and checkpoints to that process.

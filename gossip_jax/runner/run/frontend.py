@@ -224,7 +224,8 @@ def prepare(
     log.info(f"reading {config.task.name}")
     dataset = config.load()
     on_phase("compiling")
-    # This folder's name begins like the lock's, so that the run directory still counts as empty.
+    # This folder holds the checkpoint of --init-from. Its name begins like the lock's, so that the run
+    # directory still counts as empty.
     parent_folder = out.absolute() / f"{LOCK}.source-{processes.ids[processes.rank]}"
     held.callback(shutil.rmtree, parent_folder, ignore_errors=True)
     branched = with_origin(config, dataset, processes, _stored_settings(out, processes), parent_folder)

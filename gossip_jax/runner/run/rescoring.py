@@ -92,7 +92,7 @@ def _validation_set(model: TrainedModel, dataset: Dataset, identity: Identity) -
     if dataset.validation is not None:
         return dataset.validation
     examples = validation_set(identity.config, dataset)
-    if not dataset.selects_by(examples):
+    if not dataset.selects_by(examples):  # Nothing was held out, so these are the test examples.
         raise ValueError("the task's data has no validation set")
     changed = changes.of_split(model.provenance, identity, data.number_of(examples))
     if changed:
@@ -120,6 +120,8 @@ def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: I
         if task.eval_params is not None:
             raise ValueError(f"{refusal}: that run had none. Leave it out, {remedy}")
         return
+    # The comparison is skipped if the task's code is unchanged, or if the run's optimizer came from its
+    # task and the present task is only for scoring: it has nothing to compare.
     is_for_scoring = task.optimizer is None and task.wrapper is None and task.eval_params is None
     if model.has_same_source or (is_for_scoring and model.config["optimizer"] == adapter.OWN):
         return

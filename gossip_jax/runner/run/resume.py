@@ -46,14 +46,15 @@ def stored_run(output: OutputConfig) -> Path | None:
 def located(config: Resolved, given: Config) -> Resolved:
     """Returns the settings with `resume` at the directory of the run that continues, if one does.
 
-    With both `resume` and `out`, this copies the run.
+    With both `resume` and `out`, this copies the run to `out`. A run that continues in `out` keeps the
+    defaults with which it began, and its settings are `checked`. Without `out`, `config` is returned.
 
     Args:
       config: the checked settings, which with `resume` are a result of `checked`.
       given: the settings as the user gave them.
 
     Raises:
-      ValueError: `out` holds another run.
+      ValueError: `out` holds another run, or `--if-exists resume` has no directory to look in.
       OSError: the run cannot be read or copied.
     """
     out = config.output.out
@@ -231,6 +232,7 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
         raise ValueError(f"{difference}: it can only be made longer")
     directory = RunDirectory(path)
     epochs = stored.training.epochs
+    # A run that a callback has stopped has a result too, but it may continue to its full length.
     is_over = (
         length == stored_length
         and directory.has_result
@@ -245,9 +247,10 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
 
 
 def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
-    """Returns the command or the call that resumes a run, with `changed` and any unstored settings.
+    """Returns the command or the call that resumes a run.
 
-    `flags` are appended to the command.
+    It names the settings in `changed`, and those that this start has changed, such as a greater length,
+    unless the directory has stored their values. `flags` are appended to the command.
     """
     directory = RunDirectory(out)
     stored = directory.read_config() if directory.has_config else config

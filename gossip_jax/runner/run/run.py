@@ -52,7 +52,11 @@ Callback = Callable[[EpochMetrics], object]
 EpochTrainer = Callable[
     [Journal, Progress, Path, Callable[[int], bool], OnPhase], Generator[list[Epoch]]
 ]
-"""Trains in place of `loop.epochs`, as `asynchronous.driver.epochs` does."""
+"""Trains in place of `loop.epochs`, as `asynchronous.driver.epochs` does.
+
+It is called as `(journal, progress, run_directory, is_saved, on_phase)`, where `is_saved(epoch)` says
+whether that epoch gets a checkpoint.
+"""
 
 
 class Run:
@@ -114,6 +118,7 @@ class Run:
         journal = Journal(setup, directory.checkpoints, has_directory=True)
 
         def hint(marks: tuple[str, ...]) -> str:
+            """Says how to start the run again with these values of `--abandon`."""
             if is_new:
                 return plain_hint(marks)
             return resume.hint(directory.path, config, flags, abandon=marks)
@@ -305,7 +310,9 @@ class Run:
         """Adds an epoch to each run's journal, snapshot and file of metrics."""
         try:
             self.saver.confirm_first()
-        finally:  # If the previous save has failed, this state is saved in its place.
+        finally:
+            # The journals get the epoch even if the previous save has failed, since
+            # `_saved_after_errors` then tries to save this state in its place.
             for journal, epoch in zip(self.journals, after, strict=True):
                 journal.add(*epoch)
         for journal, (progress, metrics) in zip(self.journals, after, strict=True):
@@ -337,7 +344,8 @@ class Run:
         settings = engine.settings
         members = self.group.members
         self.saver.confirm_first()
-        # A callback has stopped the run, or it was resumed after its last step.
+        # An exchange of --overlap is still pending if a callback has stopped the run, or if the run was
+        # resumed after its last step. Completing it changes the state, which is therefore saved again.
         has_pending_exchange = any(progress.exchange is not None for progress in self.progress)
         if has_pending_exchange:
             on_phase("scoring")
@@ -369,7 +377,11 @@ class Run:
         return records
 
     def _collect_models(self, on_phase: OnPhase) -> None:
-        """Gives every disk the final mean replica, and process 0 the final and the best models."""
+        """Forms the final mean replica of several processes, and saves it on every disk.
+
+        With `collect_models`, process 0 also gets the final and the best models. A run without
+        checkpoints saves nothing.
+        """
         (journal,) = self.journals
         (progress,) = self.progress
         setup = self.group.only
@@ -382,6 +394,7 @@ class Run:
         if not setup.config.output.collect_models:
             return
         best = journal.ranking.best(journal.checkpoints.epochs())
+        # Every process must make both calls, but only process 0's epochs count. None collects nothing.
         for epoch in (self.epoch, None if best == self.epoch else best):
             parts.collect_replicas(setup, journal.checkpoints, epoch)
 
@@ -404,7 +417,10 @@ def _require_usable_disk(journal: Journal) -> None:
 
 
 def _checked_result(setup: RunSpec, progress: Progress, known: evaluation.Evaluated | None) -> Result:
-    """Checks the task's scores on the final mean replica, and then evaluates the run."""
+    """Checks the task's scores on the final mean replica, and then evaluates the run.
+
+    `known` is the run's evaluation on the test set if its group has computed it already, or else None.
+    """
     mean = mean_replica.of(setup, progress)
     # The first two fields of the mean replica are its parameters and its model state.
     score_checks.require_means(setup, lambda: mean[:2], seed=0)

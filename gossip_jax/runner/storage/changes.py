@@ -41,7 +41,10 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
 Start = Mapping[str, Any]
-"""An entry of a run's provenance, which describes its start or one resumption."""
+"""An entry of a run's provenance, which describes its start or one resumption.
+
+Its "identity" is a list: one identity for all workers, or one for each process with its "workers".
+"""
 
 # The packages whose versions can change the digest of a program.
 _SOFTWARE = ("gossip_jax", "jax", "jaxlib", "optax", "flax", "python")
@@ -246,6 +249,7 @@ def has_same_training_data(starts: Sequence[Start], present: Identity, worker: i
         return False
     if of_parts(last, stored, parts, present).changed:
         return False
+    # Data that varies between readings (None), or may only be rounded differently, counts as the same.
     try:
         return _reads_the_same([last], present, {worker}) is not False
     except _RoundingError:
@@ -273,8 +277,11 @@ def differences(
 ) -> Changes:
     """Compares the parts of a provenance entry with the present ones, digest by digest.
 
-    An incomplete digest makes a part unknown, unless `has_version` says that the user has named a
-    version of the dataset, which then stands for what the digest lacks.
+    A digest that begins with `INCOMPLETE` covers only some of its part, so a match proves nothing, and
+    the part is unknown. It is also unknown if a digest is missing: None, or `INCOMPLETE` alone.
+
+    `has_version` says that the user has named a version of the dataset, which stands for what a digest
+    lacks. Equal digests then always count as equal, and a missing one is compared like any other.
     """
     changed: list[str] = []
     unknown: list[tuple[str, str]] = []
@@ -299,7 +306,7 @@ def differences(
 
 
 def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, present: Identity) -> Changes:
-    """Compares some of the present parts with one of a start's identities. It allows for rounding."""
+    """Compares some present parts with `stored`, one of a start's identities, allowing for rounding."""
     before: dict[str, str | None] = {}
     after = Parts()
     doubts: list[tuple[str, str]] = []  # each part that rounding may have changed, with the reason
@@ -313,9 +320,9 @@ def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, present: Ide
             present_floats = Computed(floats_of(digest), provenance.device())
             doubt = rounding.doubt(stored_floats, present_floats)
             if rounding.explains(stored_floats, present_floats):
-                old_digest = digest
+                old_digest = digest  # The part counts as equal.
             elif present.is_own and present.data.varies(name):
-                old_digest = INCOMPLETE
+                old_digest = INCOMPLETE  # The part is random, so it counts as unknown.
             elif doubt:
                 doubts.append((name, doubt))
                 continue
@@ -345,6 +352,7 @@ def _replay(name: str, starts: Sequence[Start], present: Identity, workers: Set[
         is_same = _REPLAYS[name](starts, present, workers)
     except ValueError as error:
         return Changes(unknown=((name, str(error)),))
+    # A part that does not behave the same twice is unknown, unless the data's version stands for it.
     if is_same is None and not (present.is_own and present.data.has_version):
         reason = _IS_RANDOM if name.endswith("data") else f"its answers vary ({_NAME_A_VERSION})"
         return Changes(unknown=((name, reason),))
@@ -420,7 +428,10 @@ _REPLAYS: dict[str, _Replay] = {
 
 
 def answers(starts: Sequence[Start], present: Identity) -> list[list[float]]:
-    """Returns what a user's controller now answers to a run's measurements. Raises ValueError."""
+    """Returns the [p, α] that a user's controller now answers to each of a run's measurements.
+
+    The list is empty if the run has no such controller, or no decisions. Raises ValueError.
+    """
     if not user_objects.is_own(present.config["controller"]):
         return []
     decisions = starts[-1].get("decisions")
@@ -481,7 +492,7 @@ def accepted_later(record: Record, changes: Changes, present: Identity) -> Recor
         "identity": [described(present)],
         "versions": provenance.versions(),
         "processor": provenance.processor(),
-        "devices": [f"{jax.default_backend()}:"],
+        "devices": [f"{jax.default_backend()}:"],  # A comparison reads the platform, before the colon.
     }
     note |= baseline(record.provenance, present)
     if present.data.needs_readings:
@@ -503,7 +514,11 @@ def has_new_data(start: Start) -> bool:
 
 
 def are_mixed(starts: Sequence[Start]) -> bool:
-    """Returns whether runs of one task and batch size are known to have trained different models."""
+    """Returns whether some runs of one task may have trained different models.
+
+    That is so if any of their starts has accepted changes, or if two comparable starts differ in their
+    initial model, loss or score.
+    """
     if any("accepted_changes" in start or _ACCEPTED_LATER in start for start in starts):
         return True
     # Digests are comparable only at the same batch size and software versions.
@@ -535,7 +550,10 @@ def _software_difference(start: Start) -> str:
 def _has_other_data(
     starts: Sequence[Start], present: Identity, workers: set[int], any_order: bool
 ) -> bool:
-    """Returns whether a worker last trained on data with another checksum in `Dataset.about`."""
+    """Returns whether a worker last trained on data with another checksum in `Dataset.about`.
+
+    With `any_order`, the same examples in another order count as the same data.
+    """
     num_workers = present.config.training.workers
     stored_by_worker: dict[str, str] = {}
     for start in starts:

@@ -161,8 +161,9 @@ def _write_file(path: Path, contents: Iterable[bytes | memoryview]) -> str:
 def verify(path: Path, with_arrays: bool = True) -> int:
     """Checks every file against its checksum, and returns the format.
 
-    Additional files, such as those of macOS's Finder and `tar`, are ignored. A newer format is returned
-    unverified, since its checksums may be stored differently.
+    Additional files, such as those of macOS's Finder and `tar`, are ignored, and so is the file of
+    arrays without `with_arrays`. A newer format may store its checksums differently, so only its format
+    file is checked, and only if a checksum of it is found.
 
     Raises:
       ValueError: a file is damaged or missing.

@@ -6,7 +6,7 @@ steps since its end; within an epoch, `EPOCH.plus-STEPS` takes the place of `EPO
 checkpoint's JSON metadata. Of the processes that share a directory, only the *owner* deletes old saves.
 
 A folder that is saved again is first renamed to `NAME.replaced`, which is read while `NAME` is missing.
-Every method that reads waits for a save in progress.
+The methods that list or open checkpoints wait for a save in progress.
 """
 
 import contextlib
@@ -200,7 +200,7 @@ class Checkpoints:
     ) -> None:
         """Starts to write parts of a checkpoint atomically, in the background.
 
-        The save then deletes all earlier checkpoints but the previous one. Those that failed
+        The owner's save then deletes all earlier checkpoints but the previous one. Those that failed
         verification are renamed instead. The arrays must not change before `wait_until_read`.
 
         Args:
@@ -241,6 +241,8 @@ class Checkpoints:
     def open(self, position: At, part: str = WHOLE, with_arrays: bool = True) -> Checkpoint:
         """Verifies a checkpoint, or a part of it, and reads its notes.
 
+        Without `with_arrays`, the file of arrays is not verified.
+
         Raises:
           DamagedCheckpointError: a file is damaged.
           OSError: a file cannot be read.
@@ -252,7 +254,8 @@ class Checkpoints:
             notes = self._blocks.with_earlier(checkpoint.notes)
             checkpoint = dataclasses.replace(checkpoint, notes=notes)
         if checkpoint.notes.get("gaps"):
-            # Without its score, a checkpoint would not rank, and the next save would delete it.
+            # A file of earlier metrics is lost, so each earlier checkpoint supplies its last
+            # validation. Without its score it would not rank, and the next save would delete it.
             metrics = [*self._last_validations(checkpoint.position), *checkpoint.notes["metrics"]]
             by_epoch = {validation["epoch"]: validation for validation in metrics}
             checkpoint.notes["metrics"] = [by_epoch[epoch] for epoch in sorted(by_epoch)]
@@ -393,7 +396,8 @@ class Checkpoints:
 
     def _write(self, folders: dict[str, leaves.Arrays], notes: bytes) -> None:
         """Writes all folders, emptying the argument as it goes, and then commits them."""
-        # The order is reversed so that a reader that finds a worker's part also finds the mean.
+        # The mean replica is the last part. It is committed first, so that a reader that finds a
+        # worker's part also finds the mean.
         names = list(reversed(folders))
         name = ""  # after an error, the folder that has failed
         try:
@@ -486,7 +490,10 @@ class Checkpoints:
     def _remove_unfinished(
         self, prefix: str = "*.unfinished", spared_prefix: str | None = None
     ) -> None:
-        """Deletes the remains of interrupted saves and deletions, except those with `spared_prefix`."""
+        """Deletes the remains of interrupted saves and deletions.
+
+        Their names must begin with the glob pattern `prefix`, and not with `spared_prefix`.
+        """
         # `Path.glob` can raise if another process deletes the directory.
         for name in glob.glob(f"{prefix}*", root_dir=self.path):
             is_spared = spared_prefix is not None and name.startswith(spared_prefix)
