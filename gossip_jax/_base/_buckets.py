@@ -135,7 +135,10 @@ class Buckets:
 
     @classmethod
     def stacks(cls, leaves: Sequence[Array], largest: float = MAX_BYTES) -> Buckets:
-        """Returns buckets that stack the leaves of one kind and shape, of up to `largest` bytes."""
+        """Returns buckets that stack the leaves of one kind and shape.
+
+        A leaf of more than `largest` bytes is alone in its bucket.
+        """
         kinds: list[Hashable | None] = []
         for leaf in leaves:
             kind = kind_of(leaf, largest)
@@ -144,7 +147,10 @@ class Buckets:
         return cls(assign(leaves, kinds, _BUCKET_BYTES), shapes, None)
 
     def of_one_kind(self, kinds: Sequence[Hashable | None]) -> Buckets:
-        """Dissolves each bucket into single leaves, unless they all share one of the given kinds."""
+        """Returns these buckets, with each dissolved into single leaves unless they have one kind.
+
+        `kinds` gives a new kind for each leaf. A leaf whose kind is None dissolves its bucket.
+        """
         indices: list[tuple[int, ...]] = []
         for bucket in self.indices:
             bucket_kinds = {kinds[index] for index in bucket}
@@ -155,7 +161,7 @@ class Buckets:
         return dataclasses.replace(self, indices=tuple(sorted(indices)))
 
     def rebucket(self, arrays: Sequence[Array], target: Buckets) -> list[Array]:
-        """Returns an array for each bucket of `target`, which is a result of `self.of_one_kind`."""
+        """Converts the arrays of these buckets to those of `target`, a result of `self.of_one_kind`."""
         array_of = dict(zip(self.indices, arrays, strict=True))
         if len(target.indices) > len(array_of):  # some buckets were dissolved
             for index, leaf in enumerate(self.split(arrays)):
@@ -243,6 +249,7 @@ def of_stacked(leaves: Sequence[Array]) -> Indices:
             return None
         if not _has_whole_rows(leaf):
             return None
+        # Joined leaves must spread their rows over the devices in the same way.
         return leaf.dtype, len(leaf), sharding.mesh, sharding.spec[0]
 
     return assign(leaves, [kind(leaf) for leaf in leaves])
@@ -258,7 +265,7 @@ def of_small_rows(leaves: Sequence[Array]) -> Indices:
         is_small = 0 < _bytes(leaf) <= MIN_BYTES * len(leaf)
         if not is_small or not _has_whole_rows(leaf):
             return None
-        return leaf.dtype, spec_of(leaf)[:1]
+        return leaf.dtype, spec_of(leaf)[:1]  # the dtype, and the sharding of the leading axis
 
     return assign(leaves, [kind(leaf) for leaf in leaves])
 

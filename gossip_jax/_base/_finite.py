@@ -72,6 +72,7 @@ def mean_from_scaled_sum(total: Array, count: int) -> Array:
     if divisor == 1:
         return total
     # Rounding can take the mean of several `finfo.min` just past that value, or just short of it.
+    # So a mean within rounding error of the largest magnitude is set to exactly that magnitude.
     info = jnp.finfo(total.dtype)
     mean = total / divisor
     num_roundings = min(count, 16) if info.bits >= 32 else 1

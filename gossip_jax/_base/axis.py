@@ -130,6 +130,7 @@ def stack_replicas(array: Array, workers: Axis) -> Array:
     """Returns the arrays of all workers on this device, [R, ...]."""
     if workers.replicas is None:
         return array[None]
+    # An axis index is typed as varying only under `check_vma=True`, so this detects that setting.
     if _device_axes() and would_vary_over(lambda: lax.axis_index(_device_axes()[0])):
         raise ValueError(
             f"the workers of the axis {workers.replicas!r} are under jax.vmap inside jax.shard_map, "
@@ -184,6 +185,7 @@ def _unstacked(stack: Array, replica: Array) -> Array:
 
 @_unstacked.def_vmap
 def _(size: int, is_batched: list[bool], stack: Array, replica: Array) -> tuple[Array, bool]:
+    """The vmap rule of `_unstacked`. Returns the rows, and True to say that they are batched."""
     stack_is_batched, replica_is_batched = is_batched
     if not replica_is_batched:  # this vmap is not over the workers, but over runs, for example
         return _unstacked(stack.swapaxes(0, 1), replica), True
@@ -198,7 +200,7 @@ def of_workers(value: ArrayLike, workers: ArrayLike, axis_name: AxisName) -> Arr
 
     Nothing is sent between devices, so the result is valid only for the workers on this device.
     """
-    if not isinstance(value, Tracer):
+    if not isinstance(value, Tracer):  # a concrete value is the same on all workers
         return jnp.broadcast_to(value, np.shape(workers) + np.shape(value))
     axis = bound(axis_name)
     return stack_replicas(value, axis)[jnp.asarray(workers) % axis.num_replicas]
@@ -220,7 +222,8 @@ def further_axes(tree: PyTree, axis_name: AxisName) -> tuple[str, ...]:
         return ()
     worker_names = worker_axes if isinstance(worker_axes, tuple) else (worker_axes,)
     names = set(_device_axes()).difference(worker_names)
-    # With check_vma=True, a value's type says along which axes it varies.
+    # With check_vma=True, a value's type says along which axes it varies. An axis index is typed as
+    # varying only then. Otherwise the value may differ along any axis.
     if names and varying_over(lax.axis_index(worker_axes)):
         names &= varying_over(tree)
     return tuple(name for name in _device_axes() if name in names and lax.axis_size(name) > 1)
@@ -234,7 +237,8 @@ def shared(value: Any, axis_name: AxisName) -> Array:
     workers = bound(axis_name)
     if workers.replicas is None:
         return value
-    # This is `lax.pmax`, which jax 0.12.2 cannot lower under vmap on a mesh with Explicit axes.
+    # The maximum over the device's workers is the same value, but no longer batched. It is written out,
+    # because jax 0.12.2 cannot lower `lax.pmax` under vmap on a mesh with Explicit axes.
     return jax.tree.map(lambda leaf: stack_replicas(jnp.asarray(leaf), workers).max(0), value)
 
 
@@ -307,4 +311,5 @@ def _size(name: AxisName) -> int | None:
 
 
 def _device_axes() -> tuple[str, ...]:
+    """Returns the axes that an enclosing `jax.pmap` or `jax.shard_map` binds, in the mesh's order."""
     return jax.sharding.get_abstract_mesh().manual_axes

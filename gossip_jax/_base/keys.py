@@ -56,6 +56,7 @@ def schedule_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
 def pinned(key: Key[Array, ""]) -> Key[Array, ""]:
     """Converts any key to a threefry key. Other generators give different values under `jax.vmap`."""
     data = jax.random.key_data(as_constant(key))
+    # A threefry key has two 32-bit words. Of a longer key, such as rbg's, the first two are used.
     return jax.random.wrap_key_data(data[..., :2], impl="threefry2x32")
 
 

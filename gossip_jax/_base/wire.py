@@ -55,9 +55,11 @@ def rounding_error(array: Array, dtype: np.dtype) -> Array:
 def subtract_self(arrived: Array, weight: Array, own: Array, dtype: np.dtype | None) -> Array:
     """Turns a weighted sum of the neighbours' values into a sum of differences from this worker's.
 
-    The result is `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`.
+    The result is `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`,
+    `weight` is the sum of its weights, and `own` is this worker's value.
 
-    `own` is first rounded to the wire `dtype`, so that rounding does not count as a difference.
+    `own` is first rounded to the wire `dtype`, so that rounding does not count as a difference. Its
+    masks (`-inf` or `finfo.min`) count as 0.
     """
     own = _finite.without_masks(at_least_float32(round_to(own, dtype)))
     return arrived - weight.astype(own.dtype) * own

@@ -144,6 +144,7 @@ def decentralise(
             )
         if explicit_rounds or not protocol.goes_by_step:
             return combined
+    # The second test catches a schedule's factory that was not called, such as a bare `uniform_peers`.
     elif not callable(draw) or any(draw is getattr(schedules, name) for name in schedules.__all__):
         raise TypeError(
             f"decentralise: draw must be a communication schedule, such as "
@@ -161,7 +162,11 @@ def decentralise(
     def counted(
         step: Callable[..., Any], updates: Any, state: Any, params: Any = None, **extra_args: Any
     ) -> tuple[Any, DecentralisedState]:
-        """Calls the `update` or `apply` of the combination with the round of the next step."""
+        """Counts a step, and runs it with the caller's `round=`, or else with a newly drawn round.
+
+        `step(updates, state, params, **extra_args)` is the `update` or `apply` of the combination. It
+        returns the updates or the new parameters, and the new state.
+        """
         if not isinstance(state, DecentralisedState):
             raise TypeError(
                 f"decentralise: the state belongs to another optimizer, such as one without a "
@@ -170,6 +175,7 @@ def decentralise(
             )
         count = optax.safe_increment(state.count)
         depth = extra_args.get("outer_rounds", 0)  # the number of enclosing calls of decentralise
+        # In a nested call, a given round is that of the enclosing protocol, so it is replaced.
         if extra_args.get("round") is None or depth:
             extra_args["round"] = _draw_round(draw, key, count, depth, worker_axis)
         result, inner = step(updates, state.inner, params, **extra_args)
@@ -185,7 +191,10 @@ def decentralise(
 def _draw_round(
     draw: Draw | None, key: Array | None, count: Array, depth: int, axis_name: Any
 ) -> Round:
-    """Returns the round of step `count`, inside `depth` enclosing calls of `decentralise`."""
+    """Returns the round of step `count`, inside `depth` enclosing calls of `decentralise`.
+
+    Without a schedule the round is silent, and only tells a periodic protocol the step.
+    """
     step = axis.shared(count, axis_name)
     num_workers = axis.bound(axis_name).size
     if draw is None:
@@ -199,6 +208,8 @@ def _draw_round(
         return drawn_by("decentralise", draw, schedule_key, step, num_workers)
 
     # All workers count the same steps, so only a traced key or p can give them different rounds.
+    # The schedule closes over such a value, which is therefore among the constants of its jaxpr.
+    # Without one, the round is marked as common: known to be equal on all workers.
     constants = jax.make_jaxpr(of_step)(step).consts
     is_traced = any(isinstance(value, Tracer) for value in constants)
     return of_step(step).replace(is_common=not is_traced)
@@ -231,6 +242,7 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
             combined = optax.with_extra_args_support(combined)
             return optax.GradientTransformationExtraArgs(combined.init, _order.watched(combined.update))
 
+        # The user's function holds the real protocol. The identity only fills `init` and `update`.
         return Protocol(*optax.identity(), place=join)
     description = "an optax transformation" if isinstance(protocol, tuple) else repr(protocol)
     raise TypeError(
@@ -259,7 +271,8 @@ def _checked_local(
                 "are only accumulated. Accumulate around it: "
                 "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
             )
-        if protocol.place != "before" and not is_wrapped:  # a wrapper may only average gradients
+        # Master weights are harmless if gradients are averaged, which a wrapped protocol might do.
+        if protocol.place != "before" and not is_wrapped:
             _check_master_weights(optimizer, params)
         return state
 
@@ -272,7 +285,10 @@ def _checked_local(
 
 
 def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
-    """Returns an `update` that tells any `decentralise` inside it to draw a round for itself."""
+    """Returns an `update` that tells any `decentralise` inside it to draw a round for itself.
+
+    It also reports the local step to `_order`, which checks the order in a user's `optax.chain`.
+    """
     inner = optax.with_extra_args_support(optimizer)
 
     def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
@@ -337,6 +353,7 @@ def _check_master_weights(optimizer: optax.GradientTransformation, params: optax
 
     def undoes_move() -> bool:
         """Whether a parameter that was moved by 1 gets an update that is lower by 1."""
+        # A parameter that starts at 2 was not moved, and one that starts at 1 was moved by 1.
         return abs(first_update(2) - first_update(1) - 1) < 0.05
 
     dtypes = [getattr(leaf, "dtype", None) for leaf in jax.tree.leaves(params)]

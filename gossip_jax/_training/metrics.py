@@ -57,7 +57,9 @@ def num_correct(
     batches = jnp.arange(num_batches * batch_size).reshape(num_batches, batch_size)
 
     def score(correct: Array, indices: Array) -> tuple[Array, None]:
+        # The last batch may have indices past the end. JAX clamps them, and they are not counted.
         scores = logits(examples[indices])
+        # No class is -1, so an example with a NaN score is wrong.
         predicted = jnp.where(jnp.isnan(scores).any(axis=-1), -1, scores.argmax(axis=-1))
         is_right = predicted.astype(jnp.int32) == classes[indices].astype(jnp.int32)
         return correct + jnp.sum(is_right & (indices < num_examples), dtype=jnp.int32), None
@@ -161,6 +163,7 @@ def _distance_in_step(params: PyTree, mean: PyTree, axis_name: axis.AxisName) ->
     """Returns the consensus distance under the worker axis, from each worker's parameters."""
 
     def real_rows(tree: PyTree) -> list[Array]:
+        """Returns each floating-point leaf as a real stack of one row, since `_as_real` needs rows."""
         return [_as_real(at_least_float32(leaf)[None]) for leaf in _floating_arrays(tree)]
 
     leaves = exchange.varying(real_rows(params), axis_name)

@@ -81,7 +81,7 @@ def _upgrading(target: type) -> type:
     def set_state(self: object, fields: dict[str, Any]) -> None:
         if "graph" not in fields and target is Round:  # version 0.1.0 had no graphs
             fields = vars(Round(fields["peer"], fields["step"]))
-        elif "graph" not in fields:
+        elif "graph" not in fields:  # a schedule from before graphs, which chose among all workers
             fields["graph"] = uniform_peers(fields["num_workers"], 1.0).graph
         if "away" in fields:  # version 0.2.0
             fields["inactive"] = fields.pop("away")
@@ -133,6 +133,7 @@ def upgrade_state(stored: Any, like: Any) -> Any:
         if isinstance(node, CorrectionState):
             gain_path = (*_path(keys), "gain")
             # The gain is missing or, in an unpickled state, the field's default, which is not stacked.
+            # The test holds for both None and 0, which become zeros of the expected shape.
             if not np.any(stored_leaves.get(gain_path)):
                 stored_leaves[gain_path] = np.zeros(np.shape(node.gain), np.float32)
         if isinstance(node, StreamingState):
@@ -171,7 +172,10 @@ def _is_below(path: Path, prefix: Path) -> bool:
 def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked: bool) -> None:
     """Raises ValueError if a state of version 0.2.0 would continue with other fragments.
 
-    `prefix` is the path of the outer optimizers' states in `stored`.
+    `prefix` is the path of the outer optimizers' states in `stored`, and `is_stacked` says whether the
+    leaves have a leading worker axis. The class of `like` tells its pattern: `ChosenState` for
+    "contiguous" or a user's pattern, which are accepted; `InterleavedState` for "sliced" or "strided",
+    which are refused; and `StreamingState` for the default, which is compared with "contiguous".
     """
 
     def ends(tree: Any) -> set[Path]:
@@ -183,6 +187,7 @@ def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked
 
     stored_paths = {path[len(prefix) :] for path in ends(stored) if _is_below(path, prefix)}
     old_paths = stored_paths - ends(like.optimizers)
+    # An old path starts with the number of its fragment. A current state has no such paths left.
     fragments = [int(path[0]) for path in old_paths if path and path[0].isdigit()]
     if not fragments or isinstance(like, ChosenState):
         return
@@ -190,6 +195,7 @@ def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked
     shapes = (np.shape(leaf)[num_worker_axes:] for leaf in jax.tree.leaves(like.params))
     params = [jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes]
     # A flat dictionary lacks the empty fragments at the end, which are at most half of the fragments.
+    # So their number is not known exactly, and the patterns must agree for every possible number.
     least_count = max(fragments) + 1
     possible_counts = range(least_count, 2 * least_count + 1)
     if isinstance(like, InterleavedState) or any(
@@ -206,6 +212,7 @@ def _merge_fragments(stored: dict[Path, Any], prefix: Path, like: StreamingState
     """Replaces the per-fragment outer states under `prefix` by the leaves of `like.optimizers`.
 
     An old path is (fragment, *field, position in the fragment), and a new one is (*field, *parameter).
+    A state that is not stored by fragment is returned as it is.
     """
     old_leaves = {path[len(prefix) :]: leaf for path, leaf in stored.items() if _is_below(path, prefix)}
     expected = dict(_by_path(like.optimizers))

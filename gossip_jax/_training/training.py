@@ -128,8 +128,8 @@ def train_epoch(
     Steps are compiled separately for silent rounds, for rounds with one route and for rounds with more,
     as far as `Round.num_routes` allows these. A silent step thus costs as much as without a protocol,
     plus a look at the next round on GPUs. If a worker's state is at most 4 MiB, all steps share one
-    program, which halves the compile time. The programs stay separate with one device per worker and a
-    `wrap`, because a `wrap` may skip silent steps. An epoch has no reverse-mode derivative.
+    program, which halves the compile time. The programs stay separate if the workers are mapped across
+    devices and there is a `wrap`, which may skip silent steps. An epoch has no reverse-mode derivative.
 
     On CPU, do not use it for a model with convolutions. Inside a loop, XLA computes their gradients
     with naive code that is over ten times slower. Call a mapped `train_update` for each step instead.
@@ -255,7 +255,8 @@ def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple
     possible_counts = rounds.num_routes
     route_counts = routes_in_use(rounds).sum(axis=1)
     may_be_silent = 0 in possible_counts
-    # In lockstep, one run may communicate while others are silent.
+    # In lockstep, one run may communicate while others are silent. So variant 0 is for steps at which
+    # all runs are silent, and variant 1, for all other steps, must allow a silent round too.
     if lockstep is not None and may_be_silent and max(possible_counts) > 0:
         any_run_communicates = lax.pmax((route_counts > 0).astype(jnp.int32), lockstep)
         return [range(1), possible_counts], any_run_communicates
@@ -265,6 +266,7 @@ def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple
     # The variants are for no route, for one route and for more, as far as those can occur.
     variants = [range(count, count + 1) for count in (0, 1) if count in possible_counts]
     larger_counts = possible_counts[len(variants) :]
+    # If rounds may be silent, a count of 0 or 1 is the variant's index. If not, one route has index 0.
     variant_up_to_one = route_counts if may_be_silent else 0
     variant_of = jnp.where(route_counts > 1, len(variants), variant_up_to_one)
     if larger_counts:
@@ -311,8 +313,11 @@ def by_route(update: Update) -> Update:
             known_round = all_routes(graph.turn(turn), round.step).replace(inactive=round.inactive)
             return update(state, batch, known_round, key)
 
-        jax.eval_shape(update, state, batch, round, key)  # a protocol may refuse a graph that changes
+        # Each branch sees a fixed graph. So the step is also traced with the real round, to raise the
+        # error of a protocol that refuses a graph that changes.
+        jax.eval_shape(update, state, batch, round, key)
         turns = [functools.partial(on_turn, turn) for turn in range(graph.num_turns)]
+        # Route e is turn e here, and `argmax` finds the only route in use.
         return lax.switch(round.routes.argmax(), turns, state, batch, key)
 
     return routed
@@ -322,5 +327,6 @@ def _has_few_independent_routes(graph: Graph) -> bool:
     """Whether a graph has a few routes, each of which is a turn and a whole exchange by itself."""
     if graph.num_routes != graph.num_turns or not 1 < graph.num_routes <= _MAX_BRANCHES:
         return False
-    # In any other undirected graph, an exchange also takes the route back.
+    # One route is a whole exchange in a directed graph (no `inverse`), or if workers swap in pairs. In
+    # any other undirected graph, an exchange also takes the route back.
     return graph.inverse is None or graph.has_only_matchings

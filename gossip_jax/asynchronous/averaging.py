@@ -47,10 +47,10 @@ class _Answer:
 
     member: str
     request: Collect
-    heard_at: float = 0.0
+    heard_at: float = 0.0  # `time.monotonic()` at the member's last message, or at the first request
     chunks: Chunks = dataclasses.field(default_factory=dict)
     is_complete: bool = False
-    reason: Reason | None = None
+    reason: Reason | None = None  # why the member refused; None unless it sent Abort
 
     def includes(self, message: Accept | Chunk | Abort) -> bool:
         """Whether a message is part of this answer."""
@@ -73,7 +73,11 @@ class Averager:
         self._answer: _Answer | None = None  # the answer that this peer is waiting for
 
     def receive(self, message: messages.Message, is_training: bool) -> bool:
-        """Handles a message if it concerns a mean, and returns whether it did."""
+        """Handles a message if it concerns a mean, and returns whether it concerns one.
+
+        A late answer to an earlier request concerns a mean too, and is dropped. `is_training` says
+        whether this peer is making steps, and so will reach a step boundary.
+        """
         if not isinstance(message, Collect | Accept | Chunk | Abort):
             return False
         with self._changed:
@@ -91,7 +95,11 @@ class Averager:
         return message.exchange.startswith(_ID_PREFIX)
 
     def serve(self, take: Callable[[], Replica]) -> None:
-        """Answers the requests that wait for a step boundary; `take` returns the replica."""
+        """Answers the requests that wait for a step boundary, each in a thread that sends the replica.
+
+        `take()` copies the replica, and is called at most once. A final request gets only Accept until
+        this peer takes its own final mean.
+        """
         with self._changed:
             requests = self._requests.values()
             self._requests = {}
@@ -107,7 +115,11 @@ class Averager:
                 threading.Thread(target=self._send, args=(request, replica), daemon=True).start()
 
     def mean(self, replica: Replica) -> list[Array] | None:
-        """Returns the mean of the usable replicas, or None if there is none."""
+        """Returns the leaves of the mean of the usable replicas, or None if none is usable.
+
+        A final mean also waits until the other members have this peer's replica, since the peer leaves
+        afterwards.
+        """
         request_id = _ID_PREFIX + uuid.uuid4().hex
         request = Collect(
             self._endpoint.name, request_id, self._signature, self.is_final, replica.measured()
@@ -123,7 +135,7 @@ class Averager:
         finally:
             self._replica = None
             self._answer = None
-        num_replicas = list(reasons.values()).count(None)
+        num_replicas = list(reasons.values()).count(None)  # the members that were not left out
         if num_replicas == 0:
             return None
         return assemble((piece / num_replicas for piece in total), replica.snapshot.leaves)
@@ -177,6 +189,7 @@ class Averager:
         def is_done() -> bool:
             return member in self._finished or member not in self._endpoint.members()
 
+        # The repeated request only checks that the member is alive: it answers with Accept.
         self._poll(_Answer(member, request), is_done)
 
     def _poll(self, answer: _Answer, is_done: Callable[[], bool]) -> None:
@@ -194,6 +207,7 @@ class Averager:
                 self._endpoint.post(answer.member, answer.request)
                 self._changed.wait_for(has_ended, repeat_seconds)
                 if answer.member not in self._endpoint.members():
+                    # The member has left, so only chunks that are under way can still arrive.
                     patience_seconds = DEPARTURE_GRACE * self._timeout
 
     def _admit(self, request: Collect, is_training: bool) -> None:
@@ -201,9 +215,10 @@ class Averager:
         if request.signature.digest != self._signature.digest:
             self._reply(request, Reason.INCOMPATIBLE)
         elif self._started.get(request.sender) == request.exchange:  # the request is a repetition
-            if request.is_final:
+            if request.is_final:  # the sender may be in `_wait_until_served`, and needs a sign of life
                 self._reply(request)
         elif not (request.is_final or is_training or self.is_final or self._replica):
+            # No step boundary or mean is in sight here, and only a final request waits for one anyway.
             self._reply(request, Reason.INACTIVE)
         else:
             self._requests[request.sender] = request
@@ -214,7 +229,7 @@ class Averager:
                 self._reply(request)
 
     def _reply(self, request: Collect, reason: Reason | None = None) -> None:
-        """Answers a request with Accept, or with Abort if there is a reason."""
+        """Answers with Accept, which keeps the sender waiting, or with Abort if there is a reason."""
         name = self._endpoint.name
         if reason is None:
             self._endpoint.post(request.sender, Accept(name, request.exchange))

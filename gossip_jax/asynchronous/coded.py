@@ -47,33 +47,33 @@ class CodedSnapshot:
         self._first_code_chunk = len(self._probe_chunks) + self._small.num_chunks
         self.num_chunks = self._first_code_chunk + len(self._code_chunks)
         self.magnitudes = exact.magnitudes
-        # Each batch has its codes and its step sizes here.
+        # (codes, quantisation steps) of each batch, which `chunks` stores for `correction`.
         self._encoded: collections.deque[tuple[Array, Array]] = collections.deque()
 
     def chunks(self, wait: Callable[[int], Chunks]) -> Iterator[tuple[np.ndarray, ...]]:
-        """Yields the bytes of each chunk. It can be called only once.
+        """Yields the arrays of each chunk. It can be called only once.
 
         Args:
           wait: `wait(n)` returns the partner's chunks, once the first n of them have arrived.
         """
         batches = self._batches()
-        # Each batch has its rotated blocks and its probes here.
+        # (rotated blocks, probes) of each batch, until the batch is coded.
         rotated: collections.deque[tuple[Array, Array]] = collections.deque()
-        for chunk in self._probe_chunks:
-            rotated.extend(_rotate(_on_cpu(next(batches)), self._seed) for _ in chunk)
-            yield tuple(np.asarray(rotated[batch][1]) for batch in chunk)
+        for batch_indices in self._probe_chunks:
+            rotated.extend(_rotate(_on_cpu(next(batches)), self._seed) for _ in batch_indices)
+            yield tuple(np.asarray(rotated[batch][1]) for batch in batch_indices)  # the probes
 
         yield from self._small.chunks()
 
         num_probe_chunks = len(self._probe_chunks)
         received = wait(num_probe_chunks)
         their_probes = [probes for index in range(num_probe_chunks) for probes in received[index]]
-        for chunk in self._code_chunks:
-            for batch in chunk:
+        for batch_indices in self._code_chunks:
+            for batch in batch_indices:
                 # The blocks get no name, so that they are freed before the chunk is sent.
                 encoded = _encode(*rotated.popleft(), their_probes[batch], self._seed, self._bits)
                 self._encoded.append(encoded)
-            yield tuple(np.asarray(self._encoded[batch][0]) for batch in chunk)
+            yield tuple(np.asarray(self._encoded[batch][0]) for batch in batch_indices)  # the codes
 
     def correction(self, chunks: Chunks, alpha: float) -> Correction:
         """Returns `α (other − own)`, given the partner's chunks. For large leaves it is an estimate."""

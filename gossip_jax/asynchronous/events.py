@@ -53,6 +53,7 @@ class EventFile:
             if file.read() not in (b"", b"\n"):
                 file.seek(0)
                 _, _, last_line = file.read().rpartition(b"\n")
+                # The line may have been cut even within `_LINE_START`.
                 is_cut_event = _LINE_START.startswith(last_line[: len(_LINE_START)])
                 if is_cut_event:
                     file.truncate(file.tell() - len(last_line))

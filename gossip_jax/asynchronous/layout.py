@@ -55,7 +55,8 @@ class Correction(NamedTuple):
 
     Attributes:
       values: what is added to each leaf.
-      nonnegative: the indices of the small leaves that have no negative entry in either snapshot.
+      nonnegative: the indices of the leaves that may be variances under another name: they are small,
+        and have no negative entry in either snapshot.
     """
 
     values: list[Array]
@@ -80,6 +81,7 @@ class Leaf(NamedTuple):
         """Copies an array to the leaf's devices."""
         if self.sharding is None or self.is_committed:
             return jax.device_put(array, self.sharding)
+        # Naming the device in `device_put` would commit the array, unlike the original leaf.
         device = next(iter(self.sharding.device_set))
         with jax.default_device(device):
             return jax.device_put(array)
@@ -151,7 +153,10 @@ class Layout:
         return jax.tree.unflatten(self._structure, leaves)
 
     def add(self, params: Any, correction: Correction, alpha: float) -> Any:
-        """Returns `params` plus a correction, whose buffers are donated to the result."""
+        """Returns `params` plus a correction, whose buffers are donated to the result.
+
+        A variance is first scaled by `1 − α`, since its correction is `α other`.
+        """
         corrected = _add(self.select(params), correction.values, self._variances, alpha)
         return self.replace(params, corrected)
 
@@ -365,7 +370,8 @@ def _is_exchangeable(path: str, leaf: Any) -> bool:
 def _broadcast_mask(mask: Any, params: Any) -> list[bool]:
     """Returns one bool for each leaf of `params`."""
     mask = True if mask is None else mask
-    # A mask with the structure of a callable model (equinox) is itself callable.
+    # A mask with the structure of a callable model (equinox) is itself callable. So only a callable
+    # that is a leaf, and not a pytree with children, is taken for a function of `params`.
     if callable(mask) and jax.tree_util.all_leaves([mask]):
         mask = mask(params)
     if all(isinstance(leaf, bool | np.bool_) for leaf in jax.tree.leaves(mask)):

@@ -258,12 +258,16 @@ class Placement:
         function = _mapping.with_result_checks(function)
 
         def jitted(mapped: Callable[..., Any]) -> Any:
+            """Returns `jax.jit` of a function of stacked values, with checks on its arguments."""
+
             @functools.wraps(mapped)
             def checked(*arguments: Any, **keywords: Any) -> Any:
                 _mapping.check_arguments(arguments, keywords, in_axes, self.num_workers)
                 return mapped(*arguments)
 
             compiled = jax.jit(checked, donate_argnums=donate_argnums)
+            # `place` may have renamed the worker axis of a user's mesh. If the mesh has further axes,
+            # JAX then cannot lower the function while the user's mesh is set.
             has_inner_axes = self.mesh is not None and len(self.mesh.axis_names) > 1
             is_renamed = has_inner_axes and self.mesh_axis != self.axis_name
             return _shard_map.without_set_mesh(compiled) if is_renamed else compiled
@@ -274,6 +278,8 @@ class Placement:
         user_mesh = self.explicit_mesh
         if user_mesh is None:
             return jitted(self._sharded(function, in_axes, self.mesh, self.mesh))
+        # The user's mesh has Explicit axes. The function may need those or Auto axes, so both versions
+        # are prepared. `renamed` has the user's axis types and the axis names of `self.mesh`.
         renamed = Mesh(user_mesh.devices, self.mesh.axis_names, axis_types=user_mesh.axis_types)
         auto = jitted(self._sharded(function, in_axes, self.mesh, renamed))
         explicit = jitted(self._sharded(function, in_axes, renamed, renamed))
@@ -331,7 +337,8 @@ class Placement:
     ) -> Callable[..., Any]:
         """Maps a function of one worker over `mesh`.
 
-        Arguments with Explicit types first move to `typed_on`, a mesh of the same devices and names.
+        Arguments with Explicit types first move to `typed_on`, a mesh of the same devices and names, if
+        that has Explicit axes. If `mesh` has Explicit axes, the results move back to the user's mesh.
         """
 
         def renamed(leaf: Any, in_axis: int | None) -> Any:
@@ -364,8 +371,8 @@ class Placement:
         """
 
         def put(leaf: Any) -> Any:
-            inner = [] if self.mesh is None else self._inner_spec(leaf)[1:]
-            return self._put(leaf, PartitionSpec(self.mesh_axis, *inner))
+            row_spec = [] if self.mesh is None else self._inner_spec(leaf)[1:]
+            return self._put(leaf, PartitionSpec(self.mesh_axis, *row_spec))
 
         return self._for_caller(jax.tree.map(put, _mapping.as_arrays("scatter", tree)))
 
@@ -428,7 +435,7 @@ class Placement:
         return structure.unflatten(_buckets.by_bucket(rows, leaves, _buckets.of_stacked(leaves)))
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
-        """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
+        """An array's PartitionSpec entries, with None for the worker axis and other meshes' axes."""
         assert self.mesh is not None
         spec = getattr(getattr(leaf, "sharding", None), "spec", ())
         return _shard_map.restricted(spec, set(self.mesh.axis_names) - {self.mesh_axis})
@@ -462,6 +469,7 @@ def _to_fetch(leaf: Any) -> Any:
     """Returns the same values in a temporary array, so that fetching them leaves no cached copy.
 
     `jax.device_get` caches its copy on the host for as long as the array that it was given lives.
+    The temporary array shares the leaf's buffers, or for several CPU shards is a NumPy array.
     """
     if not isinstance(leaf, jax.Array):
         return leaf
