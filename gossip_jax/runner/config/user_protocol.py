@@ -72,7 +72,10 @@ class ProtocolReference(NamedTuple):
         )
 
     def taken(self, options: Collection[str]) -> list[str]:
-        """Returns those of these options that the factory takes, and `protocol_args` do not set."""
+        """Returns those of these options that the factory takes, and `protocol_args` do not set.
+
+        `delayed` is never among them, since `OwnSpec.build` applies the delay, and not the factory.
+        """
         spec, protocol_args = self.load()
         accepted = {name for name in options if name in parameters(spec) or spec.has(name)}
         accepted -= {DELAYED.name, *protocol_args}
@@ -114,6 +117,8 @@ class ProtocolInfo:
     ) -> ProtocolInfo:
         """Imports a protocol, builds it with these settings, and describes it. Raises ValueError."""
         spec, protocol_args = reference.load()
+        # A factory with a default for `learning_rate` uses it. Without one, a factory that the user
+        # wrote always gets the run's rate, and a built-in one gets it only if it is a schedule.
         declared_options = {option.name: option for option in spec.options}
         if "learning_rate" in declared_options:
             default_rate = declared_options["learning_rate"].default
@@ -132,7 +137,8 @@ class ProtocolInfo:
             if period and rounds != "none" and "period" not in protocol_args:
                 defaults["period"] = period  # the communication schedule must have the same period
 
-        # Without rounds, a worker cannot learn which others are missing.
+        # Without rounds, a worker cannot learn which others are missing. So such a protocol is taken to
+        # need all workers, unless its spec says otherwise.
         needs_all = spec.needs_all or (rounds == "none" and not states_dropout(spec))
         fields = {
             "label": spec.label or lazy_spec.name,
@@ -287,7 +293,11 @@ class OwnSpec(Spec):
     def _call(
         self, function: Callable[..., object], positional: tuple[object, ...], options: dict[str, Any]
     ) -> object:
-        """Calls a function of the user's spec with those of the factory's arguments that it takes."""
+        """Calls the `traffic` or the `check` of the user's spec, as `function(*positional, **named)`.
+
+        `named` holds the factory's arguments, with their defaults, and the other `options`. A function
+        without `**options` gets only those that its signature names.
+        """
         spec, factory_arguments = self.arguments(**options)
         offered = user_objects.defaults_of(spec.make or spec.factory) | options | factory_arguments
         declared_parameters = parameters_of(function).values()
@@ -338,5 +348,8 @@ def parameters(spec: Spec) -> Mapping[str, inspect.Parameter]:
 
 
 def states_dropout(spec: Spec) -> bool:
-    """Returns whether a spec explicitly allows or forbids that workers drop out."""
+    """Returns whether a spec says if its protocol is correct when workers skip steps.
+
+    A user's spec must allow or forbid that explicitly. A built-in spec always counts as saying so.
+    """
     return spec.allows_dropout or not spec.tolerates_dropout or spec in SPECS.values()

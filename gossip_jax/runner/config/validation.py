@@ -43,7 +43,7 @@ BUILT_IN = {
 }
 """The built-in choices of settings that may also name a user's code."""
 
-# The settings that must be whole numbers of 1 or more, and have no upper limit.
+# The settings that must be whole numbers of 1 or more, and have no entry in `LIMITS`.
 _COUNTS = (
     "control_every",
     "epochs",
@@ -107,7 +107,7 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
 
 
 def check_ranges(config: Config) -> None:
-    """Raises ValueError if a setting is out of range. Settings that are None are skipped."""
+    """Raises ValueError if a setting has the wrong type or is out of range. None has no range."""
     for section in config.groups.values():
         values.require_types(section)
     for name in (*LIMITS, *_COUNTS):
@@ -197,7 +197,11 @@ def check_compatible(config: Resolved) -> None:
 
 
 def require_effect(config: Resolved) -> None:
-    """Raises ValueError if a setting was given without the one that it depends on."""
+    """Raises ValueError for those settings without an effect that are refused, and not only warned of.
+
+    They are a `wire_bits` that cannot apply, an option that a user's protocol does not take,
+    `protocol_args` with a built-in protocol, and a setting of `DEPENDS_ON` that is not enabled.
+    """
     without_effect = config.without_effect(config)
     spec = config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
@@ -222,7 +226,7 @@ def require_effect(config: Resolved) -> None:
         other_name, enabling_values = DEPENDS_ON[name]
         if other_name == "peers" and not spec.needs_schedule:
             reason = f"with {spec.name}"
-        elif config[other_name] in enabling_values:
+        elif config[other_name] in enabling_values:  # as for --routes pairs with --peers graph
             reason = f"with {flag(other_name, config[other_name])}"
         else:
             reason = f"without {flag(other_name, enabling_values[0])}"

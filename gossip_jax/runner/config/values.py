@@ -46,7 +46,12 @@ def plain(value: object) -> object:
 
 
 def as_declared(name: str, declared: object, value: object) -> object:
-    """Converts a value to the declared type of its setting, if it stands for one of that type."""
+    """Converts the value that Python gave to the setting `name` into the form that a flag would give.
+
+    A user's object becomes a `Given`, a dict of arguments becomes NAME=VALUE texts, and `init_from`
+    becomes a tuple. A path becomes a `Path` if that is the `declared` type, and otherwise a string. A
+    value of the wrong type is not refused here, but by `require_types`.
+    """
     if name in user_objects.RATES:
         if callable(value):
             return user_objects.Given.of(name, value)
@@ -132,7 +137,8 @@ def require_types(section: object, owner: str = "train") -> None:
     """Raises ValueError if a field of `section`, a dataclass of settings, has the wrong type."""
     for name, alternatives in _declared_types(type(section)).items():
         value = getattr(section, name)
-        if value is getattr(type(section), name, ...):  # most values are the default, and need no check
+        # Most values are the default, and need no check. `...` stands for a field without a default.
+        if value is getattr(type(section), name, ...):
             continue
         if any(_has_type(value, hint) for hint in alternatives):
             continue

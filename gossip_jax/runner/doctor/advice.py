@@ -41,6 +41,9 @@ def flags(
 ) -> str:
     """Returns the flags of the protocol that sends the most, of those that the link can carry.
 
+    They are tried in the order All-reduce, DiLoCo, corrected gossip. On non-IID data, SparseLoCo
+    replaces a gossip that would need a long period, if its own exchange is faster.
+
     Args:
       work: the model and its data.
       link: the timing between the processes' CPUs, which --overlap uses.
@@ -58,11 +61,11 @@ def flags(
     fastest_link = direct or link
 
     def transfer_steps(messages: int, bytes_per_parameter: float, timing: Timing = link) -> float:
-        """Returns the time of a transfer, in training steps."""
+        """Returns the time of consecutive messages of this total size, in training steps."""
         return timing.seconds(messages, bytes_per_parameter * work.parameters) / work.step_seconds
 
     def ring_steps(itemsize: int, timing: Timing) -> float:
-        """Returns the time of a ring all-reduce, in training steps."""
+        """Returns the time of a ring all-reduce of `itemsize` bytes a parameter, in training steps."""
         return transfer_steps(workers - 1, itemsize * 2 * (workers - 1) / workers, timing)
 
     def line(protocol: str, **settings: float | str) -> str:
@@ -79,20 +82,25 @@ def flags(
     diloco_periods = _DILOCO_PERIODS if work.is_iid else _DILOCO_PERIODS[:1]
     for candidate in diloco_periods:
         period = max(candidate, shortest_period)
-        # DiLoCo's outer momentum tolerates a delay of a quarter of its period.
+        # DiLoCo's outer momentum tolerates a delay of a quarter of its period, so --overlap may hide
+        # that many steps of an exchange. The run waits for the rest.
         hidden_steps = period // 4
         wait_steps = ring_steps(2, link) - hidden_steps
         overlap_setting = {"overlap": hidden_steps}
+        # Without --overlap, the exchange uses the accelerators' link. That is chosen if its whole time
+        # is no longer than that wait, or is negligible.
         if direct and ring_steps(2, direct) <= max(wait_steps, _WAIT):
             wait_steps = ring_steps(2, direct)
             overlap_setting = {}
         if wait_steps <= period * _WAIT:
             return line("diloco", wire_dtype="bfloat16", period=period, **overlap_setting)
+    # A process's link carries the pairs of workers of which only one is in that process.
     crossing_pairs = max(min(count, workers - count) for count in devices)  # on the busiest link
     # A coded exchange is two messages, one after the other. A sparse message goes to all other workers.
     coded_steps = transfer_steps(2 * crossing_pairs, _CODED_BYTES * crossing_pairs)
     sparse_steps = transfer_steps(workers - 1, _SPARSE_BYTES * (workers - 1))
     overlap = math.ceil(coded_steps / _LOAD)
+    # The overlap takes at most three quarters of a period.
     period = max(math.ceil(overlap * 4 / 3), _PERIOD, shortest_period)
     if not work.is_iid and period > _PERIOD and sparse_steps < coded_steps:
         period = max(math.ceil(sparse_steps), shortest_period)

@@ -72,13 +72,15 @@ def difference(
         assert metrics is not None
         assert metrics.worker_scores is not None
         scores = [*metrics.worker_scores["loss"], metrics.scores["validation_loss_aggregate"]]
+        # A score is the parameter params[0][1] times the mean target; see `score` in `_set_up`.
         expected = (
             np.append(factors, factors.mean()) * patterns[0][1] * _target(setup.validation).mean()
         )
         errors.append(np.abs(scores - expected).max())
     else:
         progress = loop.train_to(setup, initial_progress(setup), _STEPS)
-    # The shards are read where they lie, since gathering them would trust the collectives.
+    # Each device's part of the parameters is read separately. Gathering the parts would rely on the
+    # collectives, which are under test.
     errors += [
         np.abs(np.asarray(shard.data) - np.outer(factors, pattern)[shard.index]).max()
         for leaf, pattern in zip(progress.state.params, patterns, strict=True)
@@ -119,6 +121,7 @@ def _set_up(
         return optax.tree.norm(errors, squared=True) / 2, state
 
     def score(params: list[Array], batch: Array) -> dict[str, Array]:
+        """Returns a number that depends on one parameter and on the batch, and is easy to predict."""
         return {"loss": params[0][1] * _target(batch).mean()}
 
     batch_size = _BATCH * settings["workers"]
@@ -153,7 +156,10 @@ def _target[Examples: (Array, np.ndarray)](examples: Examples) -> Examples:
 
 
 def _train_in_numpy(setup: RunSpec) -> np.ndarray:
-    """Returns each worker's parameters as a multiple of the pattern, since all updates are linear."""
+    """Repeats the run's first epoch, and returns each worker's factor of the patterns: [W].
+
+    All updates are linear, so one number for each worker stands for its parameters.
+    """
     config = setup.config
     targets: list[np.ndarray] = []  # [W, steps]: the mean target of each batch
     protocol = config["protocol"]
@@ -168,9 +174,11 @@ def _train_in_numpy(setup: RunSpec) -> np.ndarray:
         if protocol == "all_reduce":
             grads = grads.mean()
         if protocol == "elastic_gossip":
+            # Each worker moves by α towards every worker that it selected, or that selected it.
             selected = rounds.peer[step - 1][:, None] == workers
             contact = (selected | selected.T).astype(float)
             params = params - config["alpha"] * (np.diag(contact.sum(axis=1)) - contact) @ params
+        # The local optimizer is SGD with Nesterov momentum.
         velocity = _MOMENTUM * velocity + grads
         params = params - _LEARNING_RATE * (grads + _MOMENTUM * velocity)
         if protocol == "diloco" and step % config["period"] == 0:

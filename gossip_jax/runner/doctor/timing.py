@@ -37,12 +37,17 @@ class Timing(NamedTuple):
     @classmethod
     def of_link(cls, mbit: float, latency: float) -> Timing:
         """Returns the timing of a link with a rate in Mbit/s, and a latency in seconds."""
-        transfer = 1 + latency  # Any number of seconds works, unless the latency dwarfs it.
+        # The timing is that of an imaginary replica, whose transfer takes this long. That exceeds the
+        # latency, so that the lower bound in `Timing.transfer` does not change the rate.
+        transfer = 1 + latency
         return cls(math.ceil(mbit * 1e6 / 8 * transfer), 0.0, transfer + latency, latency)
 
     @property
     def transfer(self) -> float:
-        """The seconds of an exchange that grow with the replica; at least a tenth, in case of noise."""
+        """The seconds of an exchange that grow with the replica.
+
+        Noise could make the difference 0 or negative, so it counts as at least a tenth of `exchange`.
+        """
         return max(self.exchange - self.silent - self.latency, self.exchange / 10)
 
     @property
@@ -64,6 +69,7 @@ def measure(devices: Sequence[Any], processes: ProcessGroup) -> Timing:
     num_parameters = _SMALLEST
     silent, exchange = _time_steps(placement, num_parameters, processes)
     timing = Timing(4 * num_parameters, silent, exchange, latency=max(exchange - silent, 0))
+    # The smallest replica gives only the latency, so at least one larger replica is timed.
     while num_parameters == _SMALLEST or (num_parameters < _LARGEST and timing.transfer < _LONG_ENOUGH):
         growth = min(max(3 * _LONG_ENOUGH / timing.transfer, 2), _MAX_GROWTH)
         num_parameters = min(int(num_parameters * growth), _LARGEST)

@@ -59,7 +59,11 @@ _BASIC_SETTINGS = (
 
 
 def default_command(table: Table, results: Path) -> list[str]:
-    """Returns the `Command` of a table, to be typed in the directory in which the table was run."""
+    """Returns the words of the command that runs a table, or [] if only Python can run it.
+
+    The command is to be typed in the directory in which the table was run. If that may be the current
+    directory, a results folder below it is named by a relative path.
+    """
     if not table.file:
         return []
     out = Path(os.path.abspath(results))
@@ -177,7 +181,8 @@ def _add_table(
 def _sections(results: Results, table: Table) -> dict[Length | None, list[RowRuns]]:
     """Returns the sets of rows that share figures, by their length.
 
-    If a table's sizes have different full lengths, their rows still share figures, under the key None.
+    A table's sizes are the combinations of the settings that it expands, such as W = 8. If they have
+    different full lengths, their rows still share figures, under the key None.
     """
     parts = results.parts(table)
     if table.sizes and len({runs.length for runs in parts.get(None, ())}) > 1:
@@ -297,6 +302,7 @@ def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[st
     cells = []
     for table in page_of:
         runs_of_rows = [results.runs(table, row) for row in table.rows]
+        # A row's first runs are those of full length, if it has any.
         started = [by_length[0] for by_length in runs_of_rows if by_length]
         full = [runs for runs in started if runs.is_full]
         seeds = labels.number_of_seeds(full) if full else ""

@@ -75,7 +75,8 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
 
     A seed gives all rows the same data, shards and initial parameters. The interval, from `low` to
     `high`, is Student's. It is infinite if the differences do not vary, as with one seed. `diverged`
-    counts the seeds that are left out, since they diverged in either row.
+    counts the seeds that are left out, since they diverged in either row. If `n` is 0, the difference
+    and its interval are NaN.
     """
     scores = _scores_by_seed(runs, of)
     other_scores = _scores_by_seed(other, of)
@@ -202,7 +203,10 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
 
 
 def _with_one_notation(metric: Metric, scores: Sequence[np.ndarray]) -> Metric:
-    """Returns the metric, set to print all scores with an exponent if some row's mean needs one."""
+    """Returns the metric, set to print all scores with an exponent if some row's mean needs one.
+
+    A metric whose `report_format` is not the default is returned unchanged.
+    """
     is_automatic = metric.report_format == Metric.report_format
     if is_automatic and any(
         "e" in metric.in_report(row_scores.mean()) for row_scores in scores if len(row_scores)
@@ -472,7 +476,7 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
     chosen: dict[str, str] = {}
 
     def place(runs: RowRuns, choice: Choice) -> tuple[str, float | None]:
-        """Returns the line and the column of a choice."""
+        """Returns a choice's line, and its learning rate; None if the row does not tune that."""
         values = runs.row.tuned_values(choice)
         rate = values.pop("learning_rate", None)
         shown = (f"{name} {without_folders(value)}" for name, value in values.items())
@@ -513,7 +517,7 @@ def _at_edge(runs: RowRuns) -> list[str]:
 
 
 def _marks(runs: RowRuns, edited_labels: Collection[str]) -> str:
-    """Returns the marks that qualify a row's number of seeds."""
+    """Returns the marks that qualify a row's score or its number of seeds."""
     applies = {
         _IDENTICAL: runs.has_identical_seeds,
         _SEED_MISSING: bool(runs.missing_seeds),

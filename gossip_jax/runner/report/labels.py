@@ -114,12 +114,13 @@ def dash_of_size(number: int) -> Dash:
     num_dots = number - len(DASHES) + 2
     dash = (5.0, 1.5)  # the lengths of a stroke and of the gap after it
     dot = (1.0, 1.5)
-    return 0, (*dash, *(dot * num_dots))
+    return 0, (*dash, *(dot * num_dots))  # matplotlib's (offset, lengths)
 
 
 def settings_key(row: Row, free: Collection[str]) -> tuple[Any, ...]:
     """Returns a key that is equal for rows that differ only in `free`, tuned or derived settings."""
     config = row.config
+    # A p or an α that changes during the run is always compared, even if it is `free` or tuned.
     schedules = {name for name in ("p", "alpha") if config.varies(name)}
     skipped = {*free, *_INCIDENTAL, *dict(row.grid), *_derived_settings(config)} - schedules
     compared = [
@@ -240,7 +241,8 @@ def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ())
     """Names lines of rows by their protocols and distinguishing settings.
 
     A line of one method has that method's name, and a line of the variants of one row has that row's
-    label. Other lines, and all whose labels are codes, are described by their settings.
+    label. Other lines are described by their settings, and so are all lines of a table without sizes
+    whose labels are codes, such as EG-4-0.031. Lines with equal names also get their rows' labels.
 
     Args:
       lines: the rows that each line connects, all of one table.

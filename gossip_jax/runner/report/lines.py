@@ -80,7 +80,10 @@ def differences(results: Results) -> Lines:
 
 
 def columns(lines: Lines) -> list[str]:
-    """Returns the names that have a value in some line. Different tables have different names."""
+    """Returns the columns that are neither None nor [] in some line, in the order of first appearance.
+
+    The lines of different tables may have different columns.
+    """
     names: dict[str, None] = {}  # an ordered set
     filled: set[str] = set()
     for line in lines:
@@ -151,7 +154,7 @@ def _each_run(
             for row in runs_of_choices:
                 for record in row.records:
                     path = paths[id(record)]
-                    full_name = "/".join(path.parts[-3:])
+                    full_name = "/".join(path.parts[-3:])  # in a table, GROUP/NAME/seed-N.json
                     name = results.public_path(path) if is_public else full_name
                     key = _key(row) | {"run": name}
                     if all_choices:
@@ -175,9 +178,12 @@ def _settings(row: RowRuns, record: Record, varied: Collection[str] | None) -> _
         shown = [f"{name}={public_text(text)}" for name, text in texts if name in varied]
         stored = public(stored) | {"task_args": shown}
     flat = flat_settings(stored)
+    # A tuned argument also gets a column under its short name, as "b2" for "optimizer_args.b2".
     short_and_full_names = zip(row.row.tuned_values(row.choice), dict(row.row.grid), strict=True)
     tuned = {short: flat.get(name) for short, name in short_and_full_names}
     unused = {name: None for name, value in row.settings.items() if value is None}
+    # `stored` adds the whole lists of arguments, which `flat` lacks. `columns` drops a column that is
+    # None in every line, as the last two are.
     return tuned | flat | stored | unused | {"derived_defaults": None, "origin": None}
 
 

@@ -47,9 +47,7 @@ class Link(NamedTuple):
 
     mbit: float  # the rate in Mbit/s, in each direction
     latency_ms: float = 0.0  # the time of a round trip
-    step_seconds: float | None = (
-        None  # a step's computing time; None for the time that the run has recorded
-    )
+    step_seconds: float | None = None  # a step's computing time; None for the recorded time
 
 
 class _Quantity(NamedTuple):
@@ -57,7 +55,10 @@ class _Quantity(NamedTuple):
 
     label: str
     read: Callable[[Record, Mapping[str, Any]], Sequence[float]]
-    """Returns its value in a result or a validation, and the lowest and the highest worker's."""
+    """`read(record, values)` returns [the value, the lowest worker's, the highest worker's].
+
+    `values` are those of the run's result or of one validation, by their stored names.
+    """
     is_final: bool  # whether it is in a run's result, and not in its validations
     metric: Metric | None = None  # None unless it is a score
     of: str = ""  # a key of SCORES, if it is a score
@@ -95,6 +96,7 @@ def plot(
     Raises:
       ValueError: an argument is invalid, or no row has recorded the quantities.
     """
+    # The x axis shows a setting, or else the progress of training, for which `setting` is "".
     setting = "" if x in _PROGRESS else _full_setting_name(rows, x)
     is_tuned = any(len(runs.trials_along(setting)) > 1 for runs in rows)
     is_test = x == "share" or (bool(setting) and not is_tuned)
@@ -185,7 +187,10 @@ def _rows_not_among(rows: Sequence[RowRuns], kept: Sequence[RowRuns]) -> list[Ro
 def _comparable_in_time(
     rows: Sequence[RowRuns], link: Link | None
 ) -> tuple[Sequence[RowRuns], list[str]]:
-    """Returns the runs whose seconds can be compared, and a warning if some have trained in groups."""
+    """Returns the runs whose seconds can be compared, and a warning if some have trained in groups.
+
+    The runs of a group share one program and its time. They are left out, unless no run trained alone.
+    """
     if not any(record.runs_at_once > 1 for runs in rows for record in runs.records):
         return rows, []
     solo_rows: list[RowRuns] = []
@@ -292,11 +297,18 @@ def _score_quantity(rows: Sequence[RowRuns], split: str, metric: Metric, of: str
 
 
 _XValue = Callable[[RowRuns, Mapping[str, Any]], float | None]
-"""Returns the x of a row at a validation; None if the row does not use the setting."""
+"""`x_value(runs, values)` returns the x of a row, given the values of one of its validations.
+
+None means that the row has no place on the axis, and becomes a horizontal line. NaN means that its x
+is unknown, so that the row is left out.
+"""
 
 
 def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[Axis, _XValue]:
-    """Returns the x axis for one of `_PROGRESS`, and the function that places a row on it."""
+    """Returns the x axis for one of `_PROGRESS`, and the function that places a row on it.
+
+    With a `link`, the axis shows the estimated seconds over that link, whatever `x` is.
+    """
     volume = plotted_volume(rows)
     if link is not None:
         latency = f", {link.latency_ms:g} ms" if link.latency_ms else ""
@@ -328,11 +340,16 @@ def _examples(runs: RowRuns, values: Mapping[str, Any]) -> float:
 
 
 def _seconds_behind(link: Link, config: Resolved, values: Mapping[str, Any]) -> float:
-    """Estimates the seconds of training up to a validation, with `doctor`'s time of a transfer."""
+    """Estimates the seconds of training up to a validation, if each worker had this link.
+
+    They are the computing time, plus the part of the transfers that overlapping steps do not hide. A
+    transfer is timed as in `doctor`.
+    """
     steps = values["updates"]
     workers = config["workers"]
     computing_seconds = values["seconds"] if link.step_seconds is None else steps * link.step_seconds
-    if config.spec.needs_schedule:  # each exchange is counted once for its two workers
+    if config.spec.needs_schedule:
+        # The record counts an exchange once for both of its workers, so a worker has 2 / W of them.
         exchanges = min(2 * values["exchanges"] / workers, steps)
         messages = exchanges
     else:  # a ring all-reduce
@@ -350,7 +367,7 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
     """Returns the x axis for a setting, and the function that places a row on it.
 
     Numbers lie at their values, and a schedule among numbers has no place. If there are no numbers, the
-    values are categories.
+    values are categories. If the rows that use p differ in their period, an axis of p shows p / period.
     """
     periods = {runs.config["period"] for runs in rows if runs.settings.get("p") is not None}
     divides_by_period = name == "p" and len(periods) > 1
@@ -412,7 +429,11 @@ def _curve(
     band: Band | None,
     is_point: bool,
 ) -> _Curve:
-    """Reduces a row over the seeds that did not diverge. If all did, it ends at the divergence."""
+    """Reduces a row over the seeds that did not diverge. If all did, it ends at the divergence.
+
+    With `is_point`, or if `_validations` finds none, the curve is one point at the end of training.
+    `is_log` says whether the x axis is logarithmic.
+    """
     records = runs.survivors or runs.records
     points = [] if is_point else _validations(records, quantity)
     if not points:
@@ -464,7 +485,7 @@ def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]
 def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[float]:
     """Returns the mean of a point's runs, the edges of its band, and the lowest seed's value.
 
-    All four are NaN if a run has diverged.
+    The edges are NaN if there is no band. All four are NaN if a run has diverged.
     """
     if any(values["diverged"] for _, values in point):
         return [math.nan] * 4
@@ -486,23 +507,32 @@ def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[
 
 
 def _are_positive(curves: Sequence[_Curve]) -> bool:
+    """Returns whether no seed has a value of 0 or less. NaN does not count."""
     return not any((curve.least <= 0).any() for curve in curves)
 
 
 def _above_lowest_seed(curve: _Curve) -> _Curve:
-    """Cuts a band that could reach below 0, and so down to the end of a logarithmic axis."""
+    """Raises the lower edge of a band to the value of the lowest seed.
+
+    Otherwise the band of positive values could reach below 0, and so to the end of a logarithmic axis.
+    """
     mean, low, high = curve.y
     return curve._replace(y=np.array([mean, np.maximum(low, curve.least), high]))
 
 
 def _free_settings(curves: Sequence[_Curve], setting: str, is_points: bool) -> tuple[str, ...]:
-    """Returns the settings in which the rows on one line may differ; none if each row is a curve."""
+    """Returns the settings in which the rows on one line may differ; none if each row is a curve.
+
+    They are the `setting` on the x axis, where p stands for all of `labels.FREQUENCY`, and "parameters"
+    for the `_size_settings`. On an axis of progress, they are `labels.FREQUENCY`, or the
+    `_size_settings` if the rows `_are_joined_by_size`.
+    """
     if not is_points:
         return ()
     free = labels.FREQUENCY if setting in ("", "p") else (setting,)
     if setting == "parameters" or (not setting and _are_joined_by_size(curves)):
         free = _size_settings([curve.runs for curve in curves])
-    # A setting that `expand` couples with a free one is free too.
+    # A setting that the table's `expand` changes together with a free one is free too.
     names = list(free)
     for row in curves[0].runs.table.rows:
         for coupled in row.coupled:
@@ -528,6 +558,7 @@ def _panels(
     fewest_workers = min({curve.runs.config["workers"] for curve in curves} - {1}, default=1)
 
     def panel_of(curve: _Curve) -> tuple[int, str]:
+        """Returns a panel's number of workers and its partition; 0 and "" if it shows all."""
         config = curve.runs.config
         workers = max(config["workers"], fewest_workers) if splits_workers else 0
         partition = labels.partition(config) if splits_partitions else ""
@@ -560,7 +591,9 @@ def _panels_of_sizes(
 
     table = curves[0].runs.table
     titles = list(dict.fromkeys(title for row in table.rows for title in titles_of(row)))
-    joins_methods = bool(setting) and titles == table.sizes  # The methods differ in x.
+    # If the titles are the whole sizes, the setting on the x axis is no part of a size. It is then the
+    # methods that differ in it, so a line connects different methods.
+    joins_methods = bool(setting) and titles == table.sizes
     panels = []
     for title in titles:
         panel_curves = [curve for curve in curves if title in titles_of(curve.runs.row)]
@@ -609,7 +642,11 @@ def _series(
     omit: Collection[str],
     in_panels: bool,
 ) -> list[Series]:
-    """Names and styles the lines of a panel, and adds their published scores."""
+    """Names and styles the lines of a panel, and adds their published scores.
+
+    `setting` is the one on the x axis, or "" for an axis of progress. The names leave out the settings
+    in `omit`, which the panel's title gives.
+    """
     table = lines[0][0].runs.table
     is_points = lines[0][0].is_point
     series: list[Series] = []
@@ -667,7 +704,10 @@ def _point_notes(line: Sequence[_Curve], free: Collection[str]) -> list[str]:
 
 
 def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
-    """Returns whether rows have several sizes, and no two differ only in how often they communicate."""
+    """Returns whether a line should connect models of different numbers of parameters.
+
+    That needs several such numbers, and no two rows that differ only in how often they communicate.
+    """
     if len({curve.runs.settings["parameters"] for curve in curves} - {None}) < 2:
         return False
     distinct_keys = {labels.settings_key(curve.runs.row, labels.FREQUENCY) for curve in curves}
@@ -675,7 +715,7 @@ def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
 
 
 def _size_settings(rows: Sequence[RowRuns]) -> tuple[str, ...]:
-    """Returns the settings of the model and the task that differ only with the number of parameters."""
+    """Returns the model's and the task's settings in which all rows of one parameter count agree."""
     names = {
         name for runs in rows for name in runs.settings if name.partition(".")[0] in _MODEL_SETTINGS
     }
@@ -710,7 +750,10 @@ def _band_note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> 
 def _y_axis(
     curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None, may_skip_start: bool
 ) -> Axis:
-    """Returns the y axis. By default, it is logarithmic if the values span over two decades.
+    """Returns the y axis, with limits that fit the curves.
+
+    By default, it is logarithmic for a consensus distance, and for values that span over two decades,
+    unless they are accuracies or some are negative.
 
     A row that has blown up does not count, unless all have. With `may_skip_start`, a linear axis of a
     score ignores the first fifth of training, in which all runs are far from their final scores.
@@ -758,7 +801,11 @@ def _finite(arrays: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def _has_blown_up(runs: RowRuns, quantity: _Quantity) -> bool:
-    """Returns whether a score or a loss has grown by over two decades since the first validation."""
+    """Returns whether the quantity has grown by over two decades in some run, or all runs diverged.
+
+    Only the training loss and a score of which lower is better can blow up, and only if they were
+    positive at the first validation.
+    """
     metric = quantity.metric
     if metric is not None and not metric.is_higher_better:
         key = f"validation_{metric.name}_mean"

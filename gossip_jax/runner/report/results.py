@@ -83,7 +83,10 @@ class RowRuns:
 
     @functools.cached_property
     def settings(self) -> dict[str, Any]:
-        """The row's `flat_settings`, with None for those that it does not use, and its `parameters`."""
+        """The row's `flat_settings`, and its number of `parameters`.
+
+        An unused setting is None, and a p or α that a controller sets is "controlled".
+        """
         may_be_unused = set(names_of("result")) - {"epochs"}
         unused = (self.config.unused | self.config.idle) & may_be_unused
         run_settings = self.records[0].settings | controlled(self.config) | dict.fromkeys(unused)
@@ -114,6 +117,7 @@ class RowRuns:
         for choice in self.tried:
             if choice[:index] == best[:index] and choice[index + 1 :] == best[index + 1 :]:
                 runs = self.of_choice(choice)
+                # The tuning run has the lowest seed. The best choice may have been run with others too.
                 trials.append(dataclasses.replace(runs, records=runs.records[:1]))
         return trials
 
@@ -226,7 +230,8 @@ def score_of(record: Record, metric: Metric, of: str) -> float:
 
 def half_interval(samples: np.ndarray) -> np.ndarray:
     """Returns half the width of Student's 95% interval of the mean of n ≥ 2 samples, [n, ...]."""
-    from scipy import special  # slow to import, and a table's summary has no interval
+    # scipy is slow to import, so a table's summary, which has no interval, does without it.
+    from scipy import special
 
     return special.stdtrit(len(samples) - 1, 0.975) * samples.std(axis=0, ddof=1) / len(samples) ** 0.5
 
@@ -258,12 +263,16 @@ def volumes(rows: Sequence[RowRuns]) -> tuple[Volume, ...]:
 
 def plotted_volume(rows: Sequence[RowRuns]) -> Volume:
     """Returns `NEEDED` if it is below `SENT` in some row, unless a row lacks it; otherwise `SENT`."""
+    # Unknown bytes are NaN, which fails `>= 0`. So a row that has neither count does not matter.
     is_lacking = any(SENT.size(runs) >= 0 and np.isnan(NEEDED.size(runs)) for runs in rows)
     return SENT if is_lacking else volumes(rows)[-1]
 
 
 def flat_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns settings with each entry of a list of arguments by itself, as `optimizer_args.b2`."""
+    """Returns settings with each entry of a list of arguments by itself, as `optimizer_args.b2`.
+
+    The lists themselves, `derived_defaults` and `origin` are left out.
+    """
     flat = dict(settings)
     for name in ("optimizer_args", "task_args", "protocol_args"):
         arguments = flat.pop(name) or ()
@@ -510,13 +519,10 @@ class Results:
         errors: list[ValueError] = []
         is_used = False
         settings = record.settings
-        protocol = path.parent.name.partition("-")[0]
+        protocol = path.parent.name.partition("-")[0]  # A folder's name begins with its protocol.
         candidates_by_folder = self._candidates(_group_of(path), protocol, Length.of(settings))
-        jax_settings = {
-            present_name: settings[present_name]
-            for present_name in numerics.STANDARD
-            if present_name in settings
-        }
+        # A row accepts a record with any settings of JAX, such as jax_enable_x64.
+        jax_settings = {name: settings[name] for name in numerics.STANDARD if name in settings}
         for table, row, config, present_name in candidates_by_folder.get(path.parent.name, []):
             if (
                 present_name != path.parent.name
@@ -598,7 +604,11 @@ class Results:
 
 
 def _public_folder(name: str, record: Record) -> str:
-    """Returns the name of a record's folder, abridged if it may spell out a private setting."""
+    """Returns the name of a record's folder, abridged if it may spell out a private setting.
+
+    A setting is private if `public` changes it, as it does a path. An abridged name keeps the protocol
+    and the length, and has a digest in place of the settings.
+    """
     private = [key for key, value in public(record.settings).items() if value != record.settings[key]]
     if not any(f"-{key}" in name for key in private):
         return name
@@ -609,7 +619,7 @@ def _public_folder(name: str, record: Record) -> str:
 def _length_key(length: Length) -> tuple[float, ...]:
     """Returns a key that sorts by training examples, and then by epochs, total examples or steps."""
     return (
-        length.train_examples or float("inf"),
+        length.train_examples or float("inf"),  # None is the whole training set
         length.epochs or 0,
         length.total_examples or 0,
         length.steps or 0,
@@ -646,7 +656,8 @@ def _runs_in(path: Path) -> dict[Path, Record]:
         return {path / "result.json": run.read_result()}
     files = files_below(path, follows_links=True)
     by_path = {file: _read(file) for file in files if file.match("seed-*.json")}
-    # A table's kept model is a run directory too, and must not count beside its record.
+    # A table's kept model is a run directory too, and must not count beside its record. `model_path`
+    # needs a path as deep as RESULTS/runs/GROUP/NAME/seed-N.json.
     kept_models = {model_path(file.absolute()) for file in by_path if len(file.absolute().parts) > 4}
     run_folders = [file.parent for file in files if file.name == "config.json"]
     for folder in run_folders:
@@ -673,4 +684,5 @@ def _record_paths(directory: Path) -> list[Path]:
     for path in paths:
         if len(path.relative_to(runs).parts) != 3:
             raise ValueError(f"{path} is misplaced: records belong in {runs}/GROUP/RUN/seed-N.json")
+    # The name's length puts seed-2 before seed-10.
     return sorted(paths, key=lambda path: (str(path.parent), len(path.name), path.name))
