@@ -109,15 +109,20 @@ def _slow_momentum(
     def mean_rate(periods: Array, optimizer_step: Array | None) -> tuple[Array, Array]:
         """Returns γ, the mean rate of this period, and the state's new `periods`.
 
-        The last rate of a period would not do, since it may be near 0.
+        The last rate of a period would not do: the change is divided by γ, and that rate may be near 0.
+        `optimizer_step` is the index of the local optimizer's present step if it accumulates gradients,
+        and otherwise None.
         """
         if not callable(rate):
             return jnp.asarray(rate, float), optax.safe_increment(periods)
         if optimizer_step is None:
             first = periods * period  # schedules count from 0
             return _mean_over(rate, first, first + period - 1, period), optax.safe_increment(periods)
-        # Workers that skipped gradients have made fewer steps, but φ must stay equal on all of them.
+        # All workers use the largest index. Those that skipped gradients have made fewer steps, but γ
+        # must be equal on all workers for φ to stay so.
         last = exchange.all_gather(optimizer_step, axis_name).max()
+        # Here `periods` is the first step that no earlier period has covered. The range starts there,
+        # but holds at least one step and at most `period` steps.
         first = jnp.maximum(jnp.minimum(periods, last), last - period + 1)
         return _mean_over(rate, first, last, period), last + 1
 

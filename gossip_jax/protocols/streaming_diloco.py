@@ -67,7 +67,8 @@ class StreamingState(NamedTuple):
 class ChosenState(StreamingState):
     """A `StreamingState` for the pattern "contiguous" or a user's pattern.
 
-    The class records how the parameters were split, which `upgrade_state` needs to know.
+    The class tells `upgrade_state` how the parameters are split. Version 0.2.0 used whole leaves as
+    fragments, so its states cannot continue with every pattern.
     """
 
     __slots__ = ()
@@ -80,6 +81,7 @@ class InterleavedState(StreamingState):
 
 
 def _state_class(pattern: Any) -> type[StreamingState]:
+    """Returns the class that records `pattern`. The default, None or "auto", has the base class."""
     if pattern is None:
         return StreamingState
     if not isinstance(pattern, str) or pattern == "contiguous":
@@ -199,7 +201,7 @@ class _Stream:
     axis_name: str
 
     def is_due(self, rounds: Round) -> Array:
-        """Whether a fragment is sent, or may arrive."""
+        """Returns for each round whether a fragment is sent, or one was due `delay` steps before."""
         return (rounds.step % self.interval == 0) | ((rounds.step - self.delay) % self.interval == 0)
 
     def init(self, params: PyTree) -> StreamingState:
@@ -219,6 +221,7 @@ class _Stream:
     def synchronise(
         self, params: PyTree, state: PyTree, *, round: Any = None, **_: Any
     ) -> tuple[PyTree, PyTree]:
+        """Like `update`, but for `apply_gradients`: it takes and returns parameters, not updates."""
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
         _arguments.refuse_masked(_NAME, round)
         return self._advance(params, None, state, round)
@@ -233,6 +236,7 @@ class _Stream:
         values, structure = jax.tree.flatten(tree)
         if not values:
             return tree, state
+        # Version 0.2.0 stored a list with an outer state for each fragment.
         if isinstance(state.optimizers, list) and not isinstance(self.outer.init(state.params), list):
             raise ValueError(
                 f"{_NAME}: the state does not fit the outer optimizer. If it has an outer state for "
@@ -254,10 +258,15 @@ class _Stream:
             return self._apply(fragment, fragments[fragment], gradients, replica, state)
 
         def on_auto_axes(run: Callable[..., Any], carry: PyTree) -> PyTree:
+            """Returns `run(carry, base, round)`, with XLA choosing the shardings within it."""
             return with_auto_axes(run, (carry, base, round), like=carry)
 
         def run_if_due(step: Array, action: Callable[..., Any], carry: PyTree) -> PyTree:
-            """Runs `action` for the fragment whose turn is at `step`, if there is one."""
+            """Runs `action` for the fragment whose turn is at `step`, if there is one.
+
+            `action(fragment, replica, state, round)` returns the new replica and state. `carry` and the
+            result are the pair of the replica's values and the state.
+            """
 
             def run(fragment: int, carry: PyTree, base: PyTree, round: Round) -> PyTree:
                 values, state = carry

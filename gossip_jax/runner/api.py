@@ -154,8 +154,9 @@ def _count_workers(config: Config) -> tuple[int]:
     """Returns the number of workers for `workers="auto"`.
 
     The devices are counted in this process, since no other process could use a TPU that it holds.
-    The result is a tuple of one number, the form that `frontend.configure` expects.
+    The tuple has a number for each process, and this is the only one.
     """
+    # Counting starts JAX, after which no CPU devices can be added, so they are created first.
     frontend.make_devices(config.replace(workers=frontend.MIN_WORKERS))
     require_devices()
     workers = frontend.workers_for(
@@ -167,7 +168,7 @@ def _count_workers(config: Config) -> tuple[int]:
 def _train(
     requested: Config, console: Console, callback: Callback | None, trust_network: bool
 ) -> FinishedRun:
-    """Trains the run unless it has finished, and exports its model if that is asked for and missing."""
+    """Trains the run unless it has finished, and writes `--export` unless it is a non-empty folder."""
     config = frontend.configure(requested, _count_workers)
     require_devices()
     out = frontend.directory_of(config)

@@ -135,7 +135,10 @@ class _Unvalidated:
         self._totals = [combined(setup.engine, [])] * len(setup.engine.workers)
 
     def add(self, reports: list[Report], before: Progress, after: Progress) -> None:
-        """Counts the reports of the epoch between two states, here and on the run's timesheet."""
+        """Adds the reports of the epoch from `before` to `after` to the sums.
+
+        It also records the epoch's work for the run's speed, and the workers' times on the timesheet.
+        """
         setup = self._setup
         new_totals: list[np.ndarray] = []
         if setup.engine.is_validated(before.epoch):
@@ -159,6 +162,7 @@ class _Unvalidated:
         """
         totals = np.array([report.totals for report in present if report.totals is not None])
         loss = loop.loss_of(self._setup.engine, totals, int(totals[:, Column.STEPS].sum()))
+        # Only the workers' own losses are taken from this result, so its number of steps is left at 0.
         since_validation = loop.loss_of(self._setup.engine, np.array(self._totals), 0)
         return loss._replace(of_workers=since_validation.of_workers)
 
@@ -170,7 +174,12 @@ def _evaluate(
     seconds_before: float,
     unvalidated: _Unvalidated,
 ) -> Epoch:
-    """Stacks and evaluates the reports. A worker whose report is old counts as isolated this epoch."""
+    """Stacks and evaluates the reports of the epoch that follows `before`.
+
+    A worker whose report is from an earlier epoch counts as isolated in this one. If workers on Ray
+    have not sent their states, the result has no state. `seconds_before` is the time that the run had
+    trained when it was resumed; the reports count their seconds from there.
+    """
     epoch = before.epoch + 1
     present = [report for report in reports if report.epoch >= epoch]
     state = None
@@ -274,7 +283,8 @@ class _Driver:
     def release(self) -> None:
         """Waits until all workers are ready, but for at most one timeout after the first is ready.
 
-        The workers that are not ready by then join later, and first copy a peer's replica.
+        The workers that are not ready by then join later, and first copy a peer's replica. No worker
+        trains before the first `collect`.
         """
         with self._changed:
             self._wait_for(lambda: any(link.is_ready for link in self._links))
@@ -284,8 +294,8 @@ class _Driver:
 
     def collect(self, epoch: int) -> list[Report]:
         """Returns each worker's first report from `epoch` on, or its latest if that does not come."""
-        # In the last epoch, a worker's report follows `Peer.leave`, which may take a timeout itself.
-        # These are the seconds to wait after the first report of this epoch, and of the next.
+        # These are the seconds to wait after the first report of this epoch, and of the next. The first
+        # wait is two timeouts, because a worker's last report follows `Peer.leave`, which may take one.
         wait_seconds = {epoch: 2 * self._timeout, epoch + 1: _GRACE_SECONDS}
 
         def is_complete() -> bool:
@@ -311,7 +321,10 @@ class _Driver:
             return reports
 
     def with_states(self, epoch: int, reports: list[Report]) -> list[Report]:
-        """Fetches the states of collected reports. A worker that sends none gets its previous one.
+        """Returns the reports that `collect` gave for `epoch`, with their states fetched.
+
+        A worker that sends no state gets the latest one that it has sent. Its report then has the epoch
+        of that state, so that it counts as outdated.
 
         Raises:
           OSError: no worker has sent its state.
@@ -323,6 +336,7 @@ class _Driver:
             def is_complete() -> bool:
                 return not any(link.wanted and link.is_ready for link in self._links)
 
+            # The time limit for the other states starts only once the first state has arrived.
             self._wait_for(
                 lambda: is_complete() or any(link.with_state.epoch >= epoch for link in self._links)
             )
@@ -345,6 +359,10 @@ class _Driver:
                 self._other_bytes.add(num_bytes(report.state))
 
     def _wait_for(self, condition: Callable[[], bool], seconds: float = math.inf) -> None:
+        """Waits until `condition()` holds or `seconds` have passed. The caller must hold `_changed`.
+
+        Meanwhile it raises the error of any polling thread, or of the pool.
+        """
         deadline = time.monotonic() + seconds
         while not condition() and time.monotonic() <= deadline:
             if self._error is not None:
@@ -355,7 +373,7 @@ class _Driver:
     def _poll(self, worker: int) -> None:
         """Polls a worker until the run ends, and starts it whenever it is not running."""
         link = self._links[worker]
-        fruitless_starts = 0
+        fruitless_starts = 0  # the starts since the worker's last step, including one that is due now
         steps_at_start = -1  # the worker's steps when it was last started; -1 before its first start
         try:
             while not self._closed.is_set():
@@ -384,8 +402,9 @@ class _Driver:
                     if steps_at_start >= 0:
                         log.info(f"worker {worker} was restarted")
                     link.is_ready = False
-                    link.must_fetch = self._last_epoch > 0
+                    link.must_fetch = self._last_epoch > 0  # whether training has begun
                     steps_at_start = self._steps[worker]
+                    # On Ray, the latest state that the driver has may be older than the latest report.
                     start = link.reports[-1]._replace(state=link.with_state.state)
                     link.wanted = 0
                     self._pool.call(worker, "start", start, steps_at_start)
@@ -405,7 +424,8 @@ class _Driver:
             for event in status.events:
                 self._log(event)
                 self.latest_events.append(event)
-            if status.steps > self._steps[worker]:  # A thread may have written a newer number already.
+            # A worker in a thread writes into this list itself, so it may be newer than `status`.
+            if status.steps > self._steps[worker]:
                 self._steps[worker] = status.steps
             link.is_ready = status.is_ready
             for report in status.reports:

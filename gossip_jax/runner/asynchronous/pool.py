@@ -66,6 +66,7 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
 
 def _require_private(owner: str, host: str) -> None:
     """Refuses a host with any public address, since Ray may choose any address of a name."""
+    # With `trust_network`, `resolve` returns all addresses, and not only the private ones.
     public = address.first_public(address.resolve(host, trust_network=True))
     if public:
         raise address.UntrustedNetworkError(owner, public, either("this command", "this call"))
@@ -134,7 +135,12 @@ class RayPool:
         threading.Thread(target=self._watch, daemon=True).start()
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
-        """Calls a method of a `Worker`. Raises ConnectionError while it is down; blocks if it hangs."""
+        """Calls a method of a `Worker`, and blocks for as long as the worker hangs.
+
+        Raises:
+          ConnectionError: the worker is down for now, or the pool is closed.
+          OSError: the worker's actor could not be created, and will not be restarted.
+        """
         if self._closed.is_set():  # after ray.shutdown(), a call would start a new cluster
             raise ConnectionError("the run has ended")
         try:
@@ -198,9 +204,11 @@ def _load(
     if not trust_network:  # the actor's node may have joined since `connect`
         _require_private("its Ray node", import_ray().util.get_node_ip_address())
     accelerators = [needed[name] for name in ACCELERATORS if name in needed]
-    if accelerators and not any(accelerators):  # Ray would leave the node's accelerators visible
+    # A worker with GPU=0 or TPU=0 is held to the CPU, since Ray leaves the node's accelerators visible.
+    if accelerators and not any(accelerators):
         jax.config.update("jax_platforms", "cpu")
-    if 0 < needed.get("GPU", 0) < 1:  # the first worker would take three quarters of the memory
+    # Workers that share a GPU must not preallocate: the first would take three quarters of its memory.
+    if 0 < needed.get("GPU", 0) < 1:
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     if config.output.cache:
         cache.use()

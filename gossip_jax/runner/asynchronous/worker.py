@@ -69,8 +69,8 @@ class LocalTraining:
         """Takes the synchronous trainer's step, `Step.on_batch`, in a round without communication.
 
         The optimizer's state therefore has the same structure, and checkpoints the same format.
-        `local_step` counts this worker's steps. `schedule_step` is the mean over all workers, and
-        drives the schedules.
+        `local_step` counts this worker's steps. `schedule_step` is the mean of that count over all
+        workers, and drives the schedules. Returns the new state and a row of measurements (`Column`).
         """
         key = self.setup.step_key
         traced = {**self.config.traced, FROZEN: frozen}
@@ -82,7 +82,7 @@ class LocalTraining:
         return jax.vmap(step, out_axes=None, axis_size=1, axis_name="workers")()
 
     def validate(self, state: WorkerState) -> tuple[dict[str, float], float]:
-        """Returns the validation scores, and what they average over."""
+        """Returns the validation scores, and the count that they average over, such as examples."""
         scorer = self.setup.engine.program.scorer
         sums = scorer.of_one((state.params, state.model_state), self.setup.validation)
         return scorer.finished(sums, self.setup.engine.sums), float(sums[-1])
@@ -104,6 +104,7 @@ class LocalTraining:
 
 
 _Step = Callable[[WorkerState], tuple[WorkerState, np.ndarray]]
+"""`step(state)` trains on the next batch, and returns the new state and a row of measurements."""
 
 
 class Report(NamedTuple):
@@ -115,7 +116,7 @@ class Report(NamedTuple):
     totals: np.ndarray | None = None  # its measurements since its previous report, from `combined`
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
     is_finite: bool = True  # whether its parameters are finite
-    validation: tuple[dict[str, float], float] | None = None  # its scores, and what they average over
+    validation: tuple[dict[str, float], float] | None = None  # from `LocalTraining.validate`
     reading: Reading = Reading()  # the digest of what it has read from a user's source or stream
     spent: tuple[float, ...] = (0.0,) * len(ACTIVITIES)  # seconds in each activity, since the start
 
@@ -196,7 +197,8 @@ class Worker:
     def poll(self, order: Order) -> Status | None:
         """Takes an order and returns the status: at once if there is news, else after a short wait.
 
-        Returns None if the worker has not been started, as after a restart of its process.
+        A report is part of every status until an order confirms that it has arrived. Returns None if
+        the worker has not been started, as after a restart of its process.
         """
         if self._thread is None:
             return None
@@ -304,9 +306,10 @@ class Worker:
         # `--straggler` slows the last worker down by a factor.
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
         batches = local.batches(index, self._steps, self._reading)
-        first_batch = next(batches)
-        compiled = local.step.lower(example_state, frozen, first_batch[0], index, 1, 1).compile()
-        batches = itertools.chain([first_batch], batches)
+        # The first pair of a batch and its digest gives the shapes, and is then put back.
+        first_pair = next(batches)
+        compiled = local.step.lower(example_state, frozen, first_pair[0], index, 1, 1).compile()
+        batches = itertools.chain([first_pair], batches)
 
         def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
             began = time.monotonic()
@@ -355,7 +358,12 @@ class Worker:
         return time.monotonic() - began
 
     def _send(self, local: LocalTraining, report: Report, previous: int) -> float:
-        """Reports the epochs after `previous`, and returns the seconds that their validation took."""
+        """Queues a report for the next poll, and returns the seconds that its validation took.
+
+        The one report stands for all epochs after `previous`, up to its own. A worker on Ray validates
+        if any of those epochs is due for it. Except in the last epoch, it also holds the state back
+        until the driver asks for it.
+        """
         began = time.monotonic()
         settings = local.config.training
         validation = None

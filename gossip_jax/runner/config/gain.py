@@ -30,8 +30,10 @@ def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
 
     # Each worker's expected number of contacts in a round with p = 1.
     contacts = config.schedule(p=1.0, period=1).contact_probability().sum(axis=1)
+    # Workers without any contact are left out.
     fewest_contacts = min(contacts[contacts > 0], default=0)
     contact_rate = fewest_contacts * np.asarray(p if config.depends_on_p else 1.0)
+    # The share of the steps that the slowest worker does not skip.
     share_present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
     exchanges_per_step = np.minimum(contact_rate, 1) * share_present / config["period"]
 

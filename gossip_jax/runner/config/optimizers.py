@@ -133,13 +133,17 @@ def _with_outputs_last(
     outputs_first: Callable[[PyTree], PyTree],
     stacked: Callable[[PyTree], PyTree],
 ) -> optax.GradientTransformation:
-    """Shows an optimizer the marked arrays with their outputs on the last axis, as optax expects."""
+    """Shows an optimizer the marked arrays with their outputs on the last axis, as optax expects.
+
+    `outputs_first` and `stacked` are as in `make`. Either may return None, which marks no array.
+    """
 
     def marks_of(mark: Callable[[PyTree], PyTree], params: PyTree) -> PyTree:
         marks = mark(params)
         return jax.tree.map(lambda _: False, params) if marks is None else marks
 
     def output_axis(has_outputs_first: bool, is_stacked: bool, leaf: jax.Array) -> int:
+        """Returns the axis that holds a leaf's outputs; -1 if they are last already."""
         if not has_outputs_first or leaf.ndim <= 1:
             return -1
         return 1 if is_stacked else 0
@@ -197,7 +201,7 @@ def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.Gradi
     outer_update: Any = (
         _accumulation.with_inner_update(wrapper, update).update if is_multi_steps else update
     )
-    # Checkpoints hold the state of a chain whose first link is empty.
+    # The identity only adds an empty state, since checkpoints hold that of a chain of two links.
     return optax.chain(optax.identity(), optax.GradientTransformationExtraArgs(init, outer_update))
 
 

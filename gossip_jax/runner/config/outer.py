@@ -54,13 +54,16 @@ def has_momentum(config: Config) -> bool:
 
 
 def settings(config: Config) -> tuple[str, ...]:
-    """Returns the names of the settings of a protocol's outer optimizer, if it has one."""
+    """Returns the names of the outer learning rate and momentum, in that order, or () without them."""
     outer = _OUTER.get(config["protocol"])
     return () if outer is None else (outer.learning_rate, outer.momentum)
 
 
 def derive(config: Config, num_steps: int) -> dict[str, float]:
-    """Returns the values of the `open_defaults` for a run of `num_steps` steps."""
+    """Returns the values of the `open_defaults` for a run of `num_steps` steps.
+
+    A short run gets those of a plain average, unless it takes over its parent run's outer momentum.
+    """
     long_run_values = open_defaults(config)
     origin = config.training.origin
     inherits_momentum = origin is not None and origin.has_outer_momentum
@@ -72,7 +75,10 @@ def derive(config: Config, num_steps: int) -> dict[str, float]:
 
 
 def derived_earlier(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values that a stored run has derived for the settings that `config` leaves open."""
+    """Returns the values that a stored run has derived for the settings that `config` leaves open.
+
+    If the run has derived any, the result also holds its setting `derived_defaults`, which names them.
+    """
     derived_names = stored["derived_defaults"]
     if not derived_names:
         return {}

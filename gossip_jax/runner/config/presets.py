@@ -20,7 +20,11 @@ DEFAULT_PROTOCOLS: tuple[ProtocolName, ...] = (
 
 
 def at_frequency(protocol: str, p: float) -> dict[str, Any]:
-    """Returns settings with which a protocol communicates at about a share `p` of the steps."""
+    """Returns settings with which a protocol communicates at about a share `p` of the steps.
+
+    A protocol that runs on any graph, or with random peers, gets p. The others get a period, unless
+    they have none or must communicate at every step: then `p` is ignored.
+    """
     spec = SPECS[protocol]
     if spec.rounds == "graph":
         settings = {"p": p, "peers": "graph", "graph": "exponential", "routes": "at_random"}

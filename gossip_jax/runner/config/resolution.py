@@ -84,7 +84,7 @@ def _defaults(config: Resolved) -> dict[str, Any]:
         defaults["p"] = 1.0
     has_random_peers = config["peers"] not in (None, "graph")
     has_random_routes = config["routes"] in ("at_random", "matcha")
-    # Such a protocol is meant to communicate at every step.
+    # With random rounds, a protocol that must communicate at every step does so only if p is 1.
     if spec.is_of_every_update and (has_random_peers or has_random_routes):
         defaults["p"] = 1.0
 
@@ -121,12 +121,13 @@ def _implied(config: Resolved) -> dict[str, Any]:
         implied["task_dir"] = config.data.task_dir.absolute()
     for name in user_objects.RATES:
         text = config[name]
-        # A text with a single value, such as 1/32, is a number and no schedule.
+        # A text with a single value, such as 1/32, becomes a number. It parses as one (step, value).
         if isinstance(text, str) and not user_objects.is_own(text) and "," not in text:
             _, value = parse(name, text, num_steps=None)[0]
             implied[name] = value
 
-    # Adam would add its default momentum to the momentum that some protocols have built in.
+    # A protocol with a built-in momentum has 0 as its default of `momentum`. Adam would add a momentum
+    # of its own to that one, so it gets b1=0.
     has_b1 = any(argument.startswith("b1=") for argument in config["optimizer_args"])
     protocol_has_momentum = config.spec.defaults.get("momentum") == 0
     if config["optimizer"] in ("adam", "adamw") and protocol_has_momentum and not has_b1:

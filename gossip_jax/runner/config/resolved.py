@@ -83,7 +83,8 @@ class Resolved(Config):
     """Settings with all defaults filled in: the result of `resolve`, or a stored run's settings.
 
     A user's code is described by `task_info` and `protocol_info`, so it is imported only for training.
-    Only the defaults of an outer optimizer stay None until the data is known; see `outer`.
+    Some defaults stay None: those of an outer optimizer until the data is known (see `outer`), a gain
+    that the trainer derives for each step, and the sizes of a user's compressor.
     `replace` returns a plain `Config`, which the trainer does not take before it is resolved again.
     """
 
@@ -141,7 +142,10 @@ class Resolved(Config):
         return OwnSpec.of(reference, self.training.workers, info)
 
     def describe_protocol(self) -> ProtocolInfo:
-        """Imports a user's protocol, and describes it with the given options that its factory names."""
+        """Imports a user's protocol, and returns its properties as data.
+
+        Of the protocol options that the user has given, the factory gets those that it takes.
+        """
         reference = ProtocolReference(self["protocol"], self["protocol_args"], self.data.task_dir)
         given_options = self.given().keys() & vars(self.options).keys()
         options = self._select_with_stand_ins(reference.taken(given_options))
@@ -164,7 +168,11 @@ class Resolved(Config):
         return self.schedule(0.5 if p_varies else self["p"], self["period"])
 
     def schedule(self, p: float, period: int) -> CommunicationSchedule:
-        """Returns the run's communication schedule, but with this probability and period."""
+        """Returns the run's communication schedule, but with this probability and period.
+
+        Both are ignored if a user's function draws the rounds, or if the protocol needs no schedule. In
+        the latter case, p is 0, and so every round is silent.
+        """
         workers = self.training.workers
         graph = self.communication.graph
         if not self.spec.needs_schedule:
@@ -205,7 +213,11 @@ class Resolved(Config):
 
     @functools.cached_property
     def sync_period(self) -> int:
-        """The communication period in effect. A user's protocol may fix it, so this may import one."""
+        """The communication period in effect.
+
+        That is the setting `period`, unless a user's protocol needs no schedule and states a period in
+        its `turns`. To find that out, such a protocol is imported and built.
+        """
         if not user_objects.is_own(self["protocol"]) or self.spec.needs_schedule:
             return self["period"]
         turns = self.spec.build(**self.protocol_options).turns
@@ -264,12 +276,19 @@ class Resolved(Config):
 
     @property
     def own_optimizer_args(self) -> tuple[str, ...]:
-        """The arguments for an optimizer that the task defines."""
+        """The arguments for an optimizer that the task defines.
+
+        A run of an earlier release, in which `plain_task` is off, passes it none.
+        """
         return self["optimizer_args"] if self.data.plain_task else ()
 
     @property
     def left_to_factories(self) -> list[str]:
-        """The settings in which a stored run may differ, if a user's factories get equal arguments."""
+        """The settings in which a stored run may differ, if a user's factories get equal arguments.
+
+        They are the description of a user's protocol, and the sizes of a user's compressor that were
+        not given. `factory_arguments.require_same` compares the arguments instead.
+        """
         names = ["protocol_info"]
         if self.has_own_compressor:
             names.extend(name for name in user_objects.SIZES if self[name] is None)
@@ -280,6 +299,7 @@ class Resolved(Config):
         """The settings that are arguments of the compiled program, and can change without recompiling.
 
         A value of 0 is compiled in, since it turns off a part of the step, such as a momentum buffer.
+        AdamW's `weight_decay`, from `optimizer_args`, is included too, even if it is 0.
         """
         names = ["learning_rate", "clip", *self.spec.traced]
         if not isinstance(self["warmup"], str):

@@ -192,7 +192,9 @@ def connected_components(graph: gj.Graph, period: int, pace: Sequence[int]) -> l
         receivers = np.flatnonzero(receives)
         senders = sources[receivers]
         # An edge is used if its phase ever falls on a round in which both of its workers are present.
-        # Modulo m, the multiples of n are those of gcd(n, m).
+        # Round r, counted from 1, has the turn (r - 1) mod T, where T is the number of turns. So some
+        # multiple of the meeting interval n must equal turn + 1 modulo T, and modulo T the multiples of
+        # n are those of gcd(n, T).
         phase_interval = np.gcd(meeting_interval[receivers, senders], graph.num_turns)
         is_used = (turn + 1) % phase_interval == 0
         reaches[receivers, senders] |= is_used
@@ -212,7 +214,8 @@ def without_one_way_edges(graph: gj.Graph, away: tuple[int, ...] = ()) -> gj.Gra
 
     Args:
       graph: the graph of the present workers.
-      away: the workers of the graph that neither send nor receive.
+      away: the workers of the graph that neither send nor receive. Their edges stay in the result, but
+        close no cycle.
     """
     is_away = np.isin(np.arange(graph.num_workers), away)
     is_live_edge = graph.receives & ~(is_away | is_away[graph.sources])

@@ -380,7 +380,7 @@ class CommunicationConfig:
     base, else every.
 
     With other peers: only the communicating workers send (pairs), or their whole matching does, which
-    compiles faster (matchings). That is pairs for up to 16 workers."""
+    compiles faster (matchings). Default: pairs for up to 16 workers (8 for pairing with p = 1)."""
 
     overlap: Annotated[int, tyro.conf.arg(metavar="STEPS")] = field(default=0, metadata=COMPILED)
     """Run each exchange while training continues, and apply it this many steps later, or when the next
@@ -452,7 +452,8 @@ def _option_field(name: str, by_protocol: dict[str, Option]) -> tuple[str, Any, 
     help_marker = tyro.conf.arg(
         help=f"{first_option.help} For {'; '.join(clauses)}.", help_behavior_hint=""
     )
-    if first_option.kind is bool or name == "variant":  # the records of all protocols hold a variant
+    # A switch keeps its declared default. So does `variant`, which the records of all protocols hold.
+    if first_option.kind is bool or name == "variant":
         return (
             name,
             Annotated[first_option.kind, help_marker],

@@ -59,7 +59,7 @@ def typed(key: str, value: Any) -> Any:
         alternatives = get_args(expected)
         if value is None or (value == "auto" and Literal["auto"] in alternatives):
             return value
-        expected = alternatives[0]
+        expected = alternatives[0]  # a setting's main type comes first; the others were handled above
     if get_origin(expected) is Literal:
         if value not in get_args(expected):
             raise ValueError(f"{key} must be one of {', '.join(get_args(expected))}; got {value!r}")

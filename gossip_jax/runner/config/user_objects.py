@@ -58,7 +58,11 @@ def is_from_python(value: object) -> bool:
 
 
 def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
-    """Imports and returns the object that a setting names, or returns the one that a `Given` holds."""
+    """Imports and returns the object that a setting names, or returns the one that a `Given` holds.
+
+    The object's type is not checked. If the name is unknown, the error suggests the module's instances
+    of `kind`.
+    """
     if isinstance(reference, Given):
         return reference.value
     if is_from_python(reference):
