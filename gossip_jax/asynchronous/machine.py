@@ -4,7 +4,8 @@ The `exchange` module shows the phases of an exchange, and `messages` what the p
 
 - A *step boundary* is a call of `Peer.exchange`.
 - A *contact* is an attempt to start an exchange with a random peer. It is *due* until the peer is free.
-- In a *fetch*, a new or stale peer copies the replica of a *donor*.
+- In a *swap*, two peers send each other snapshots and mix them.
+- In a *fetch*, a new or stale peer copies the replica of a *donor*, which *serves* it.
 - A *summary* describes a snapshot, so that both sides can decide whether to mix. Its *magnitudes* are
   the largest absolute value of each array.
 - An *avoided* peer is not contacted until it shows that it is training again.
@@ -132,6 +133,7 @@ class Machine:
         for other in sorted(self._pinged_by):
             self.post(other, messages.Pong(self.name, is_training=True))
         self._pinged_by.clear()
+        # A peer counts as training unless its last answer to a ping said otherwise.
         has_partners = any(self.pongs.get(other, True) for other in self.others)
         if has_partners:
             low_rate_warning = self._rate.count_step(self.stats, self.p)
@@ -153,7 +155,8 @@ class Machine:
     def due(self) -> Exchange | None:
         """Returns the open exchange if it needs a snapshot, or has a result to apply.
 
-        An exchange with a result is closed. Unlike `step`, this counts no step and contacts no peer.
+        The call closes an exchange with a result, so the caller must apply that result. Unlike `step`,
+        it counts no step and contacts no peer.
         """
         exchange = self.open
         if exchange and exchange.phase is Phase.ACCEPTED:
@@ -191,6 +194,7 @@ class Machine:
     def fetch(self, donor: str, magnitudes: Sequence[float]) -> Exchange:
         """Asks a peer for its replica, given this peer's magnitudes. No exchange may be open."""
         exchange = self._open(next(self._ids), donor, Role.FETCH, is_initiator=True)
+        # A fetch has nothing to copy or to send, so it goes straight on to the request in `copied`.
         exchange.phase = Phase.COPYING
         exchange.is_sent = True
         exchange.snapshot_step = self.stats.steps
@@ -200,13 +204,13 @@ class Machine:
     def miss(self, donors: Set[str]) -> None:
         """Notes a failed fetch: the replica is untrained for as long as one of `donors` is a member."""
         self._missed_donors = frozenset(donors)
-        if donors:
+        if donors:  # a contact with a trained peer ends in `_screen`, which makes that peer the donor
             self._add_contact()
 
     # Events of a transfer. They have no effect on an exchange that was closed meanwhile.
 
     def copied(self, exchange: Exchange, magnitudes: Sequence[float]) -> None:
-        """Notes that the snapshot is ready, with the largest absolute value of each array."""
+        """Notes that the snapshot is ready, and sends its summary: in Start, or else in Request."""
         if exchange is not self.open:
             return
         exchange.own = dataclasses.replace(exchange.own, magnitudes=magnitudes)
@@ -254,7 +258,10 @@ class Machine:
     # Events of the group.
 
     def set_members(self, members: Set[str]) -> None:
-        """Updates the list of the group's members."""
+        """Updates the group's members, and shortens the wait for a partner that has left.
+
+        An infinite deadline stays, because it marks an exchange that waits only for this peer.
+        """
         others = members - {self.name}
         for departed in self.others - others:
             self._avoided.pop(departed, None)
@@ -267,7 +274,10 @@ class Machine:
         self.others = others
 
     def tick(self) -> None:
-        """Handles the passage of time: times out the open exchange and pings avoided peers."""
+        """Handles the passage of time: times out the open exchange and pings avoided peers.
+
+        An avoided peer that has not answered its first ping within the timeout counts as one failure.
+        """
         now = self.clock()
         exchange = self.open
         if exchange and now >= exchange.deadline:
@@ -286,14 +296,16 @@ class Machine:
     def receive(self, message: messages.Message) -> None:
         """Handles a message. One that belongs to a closed exchange is dropped."""
         if isinstance(message, Abort) and message.reason is Reason.AWAY:
-            self._add_contact()  # this replaces the missed exchange, so that a slow peer still mixes
+            # The initiator has given up waiting for this peer's step. A contact from this side replaces
+            # the missed exchange, so that a slow peer still mixes.
+            self._add_contact()
         match message:
             case messages.Request() if message.exchange in self._aborted:
                 pass
             case messages.Request():
                 self._answer(message)
             case messages.Ping():
-                self._pinged_by.add(message.sender)
+                self._pinged_by.add(message.sender)  # the next `step` answers that this peer trains
                 if not self.is_training:
                     self.post(message.sender, messages.Pong(self.name, is_training=False))
             case messages.Pong():
@@ -361,7 +373,7 @@ class Machine:
         is_usable = True
         if request.is_fetch:  # a replica that must itself be replaced is not passed on
             is_usable = self._donor is None and not self.summary().is_untrained
-        if not request.is_fetch:
+        if not request.is_fetch:  # a swap is requested after a step, so its sender is training
             self._avoided.pop(request.sender, None)
         elif is_compatible and is_usable and self.open and self.open.role is Role.SWAP:
             self._withdraw(Reason.BUSY)  # a newcomer is idle until it is served, so it goes first
@@ -375,6 +387,7 @@ class Machine:
         elif self.open:
             if request.is_fetch:
                 self._has_refused_fetch = True
+            # In these two phases, the open exchange waits for this peer's next step boundary.
             reason = Reason.AWAY if self.open.phase in (Phase.ACCEPTED, Phase.READY) else Reason.BUSY
         elif self.clock() < self._reserved_until and not request.is_fetch:
             reason = Reason.BUSY
@@ -405,7 +418,11 @@ class Machine:
                 self._screen(exchange, message.summary)
 
     def _screen(self, exchange: Exchange, other: Summary) -> None:
-        """Starts the transfer if the replicas may be mixed or copied. Both sides decide the same."""
+        """Starts the transfer or closes the exchange, by the two summaries. Both sides decide the same.
+
+        The exchange fails if a replica that would be sent has diverged. A swap in which one replica is
+        stale is refused, and the stale peer notes its partner as the donor for a later fetch.
+        """
         own = exchange.own
         role = exchange.role
         exchange.other = other
@@ -483,9 +500,10 @@ class Machine:
         exchange.phase = Phase.CLOSED
         exchange.reason = reason
         exchange.chunks = {}
+        # A donor that was only busy or away is kept, so that `_initiate` asks it again.
         if exchange.role is Role.FETCH and reason not in (Reason.BUSY, Reason.AWAY):
             self._donor = None
-        if self._has_refused_fetch:
+        if self._has_refused_fetch:  # its sender will ask again, so no swap may start for a while
             now = self.clock()
             self._has_refused_fetch = False
             self._reserved_until = now + min(now - exchange.opened_at, _RESERVED_SECONDS)

@@ -74,7 +74,7 @@ class Start(OfExchange):
 
 @dataclass(frozen=True)
 class Refuse(OfExchange):
-    """Refuses a request."""
+    """Refuses a request. The signature is the responder's, for a warning if the two differ."""
 
     reason: Reason
     signature: Signature
@@ -119,7 +119,11 @@ class Pong:
 
 @dataclass(frozen=True)
 class Collect(OfExchange):
-    """Asks for a replica for the group's mean: the current one, or with `is_final` the last."""
+    """Asks for a replica for the group's mean: the current one, or with `is_final` the last.
+
+    The receiver compares its replica with the sender's `summary`. It answers with Chunks, with Abort,
+    or with Accept, which here means that the sender must keep waiting.
+    """
 
     signature: Signature
     is_final: bool

@@ -39,8 +39,8 @@ from gossip_jax.asynchronous.stats import Stats
 
 _TICK_SECONDS = 0.25  # the resolution of timeouts
 _RETRY_SECONDS = 0.02  # the pause between requests to a busy donor
-# Running ahead of the device delays an exchange by a step, so a peer does that only if it makes more
-# than this many steps per exchange.
+# A peer *runs ahead* if its loop continues while the device still computes the latest step. That delays
+# an exchange by a step, so a peer does it only if it makes more than this many steps per exchange.
 _RUN_AHEAD_STEPS_PER_EXCHANGE = 8
 
 
@@ -229,7 +229,10 @@ class Peer:
             raise RuntimeError(f"peer {self.name} has left its group; call join again")
 
     def _wait_for_device(self, params: PyTree) -> None:
-        """Limits the steps that JAX has queued, because a snapshot is ready only after all of them."""
+        """Waits for the latest step on the device, or for the one before if the peer runs ahead.
+
+        This limits the steps that JAX has queued, because a snapshot is ready only after all of them.
+        """
         pending = _first_pending(params)
         if pending is None:
             return
@@ -244,7 +247,11 @@ class Peer:
             previous_step.block_until_ready()
 
     def _perform[Params](self, due: Exchange | None, params: Params) -> Params:
-        """Ends or starts the exchange that `Machine.step` has returned."""
+        """Acts on the exchange that `Machine.step` or `Machine.due` gave, and returns the parameters.
+
+        If the exchange has a result, that is applied. Otherwise the exchange is started in a thread,
+        and the parameters stay as they are.
+        """
         if due is None:
             return params
         if due.result is not None:
@@ -288,8 +295,9 @@ class Peer:
     def _await_replica(self, magnitudes: Sequence[float]) -> Exchange | None:
         """Asks the training peers in turn, the quickest first, until a replica has arrived.
 
-        Returns the exchange that holds the replica, or None if no peer sent one. The caller must hold
-        `_changed`.
+        Returns the exchange that holds the replica, or None if no peer sent one. In that case the
+        machine is told of the peers that may have a usable replica, so that it fetches one later. The
+        caller must hold `_changed`.
         """
         machine = self._machine
         failure_by_donor: dict[str, Reason | None] = {}
@@ -312,11 +320,14 @@ class Peer:
                     self._changed.wait()
                 if exchange.phase is Phase.RECEIVED:
                     return exchange
-                if exchange.reason not in (Reason.BUSY, Reason.AWAY):
+                if exchange.reason not in (
+                    Reason.BUSY,
+                    Reason.AWAY,
+                ):  # after these two it is asked again
                     failure_by_donor[donor] = exchange.reason
                     deadline = time.monotonic() + self._timeout
             self._changed.wait(_RETRY_SECONDS)
-        training_peers = {
+        training_peers = {  # a peer that never answered the ping may be training
             name for name in pinged_peers & machine.others if machine.pongs.get(name, True)
         }
         unusable_reasons = (Reason.INCOMPATIBLE, Reason.NON_FINITE, Reason.DIVERGED)
@@ -347,7 +358,7 @@ class Peer:
             self._changed.notify_all()
 
     def _start(self, work: Callable[[Exchange, Any], None], exchange: Exchange, argument: Any) -> None:
-        """Runs the rest of an exchange in a thread, and fails the exchange if that raises."""
+        """Runs `work(exchange, argument)` in a thread, and fails the exchange if that raises."""
 
         def run() -> None:
             try:
@@ -363,7 +374,10 @@ class Peer:
         threading.Thread(target=run, daemon=True).start()
 
     def _transfer(self, exchange: Exchange, snapshot: Snapshot | CodedSnapshot) -> None:
-        """Runs one exchange from the snapshot to the correction."""
+        """Sends a snapshot, and computes the correction from the partner's.
+
+        A donor only sends: its exchange closes with the last chunk, so `_await_chunks` returns none.
+        """
         self._notify(self._machine.copied, exchange, snapshot.magnitudes())
         self._send(exchange, snapshot)
         chunks = self._await_chunks(exchange)
@@ -377,7 +391,7 @@ class Peer:
             self._notify(self._machine.combined, exchange, assemble(unpack(chunks, leaves), leaves))
 
     def _await_chunks(self, exchange: Exchange) -> Chunks:
-        """Returns the partner's snapshot, or nothing if the exchange was closed."""
+        """Waits for the partner's chunks. Returns them by index, or {} if the exchange was closed."""
         with self._changed:
             self._changed.wait_for(lambda: exchange.phase in (Phase.RECEIVED, Phase.CLOSED))
             return exchange.chunks
@@ -403,7 +417,7 @@ class Peer:
             self._notify(self._machine.sent, exchange, chunk)
 
     def _notify(self, handler: Callable[[Exchange, Any], None], exchange: Exchange, value: Any) -> None:
-        """Passes an event to the machine under its lock, and wakes the threads that wait for it."""
+        """Calls the machine's `handler(exchange, value)` under the lock, and wakes waiting threads."""
         with self._changed:
             handler(exchange, value)
             self._changed.notify_all()
@@ -427,5 +441,8 @@ def _first_pending(params: PyTree) -> Array | None:
 
 @functools.partial(jax.jit, keep_unused=True)
 def _marker(_: Array) -> Array:
-    """Returns a scalar that is ready after its argument, which the next step may donate."""
+    """Returns a scalar that is ready once its argument is.
+
+    The argument itself cannot be kept to wait on, because the next step may donate it.
+    """
     return jnp.zeros((), bool)

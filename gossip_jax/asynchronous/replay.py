@@ -114,11 +114,12 @@ def replay(
 
 
 def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, Chunks]:
-    """Returns the chunks that each of two peers receives from the other."""
+    """Given two peers' snapshots by name, returns the chunks that each receives from the other."""
     first, second = snapshots
     to_first: Chunks = {}
     to_second: Chunks = {}
-    # Both advance together, so the partner's chunks that a coded snapshot waits for are already there.
+    # With `wire_bits`, a snapshot's later chunks depend on the partner's first n, which `chunks(wait)`
+    # gets from `wait(n)`. Both sides advance together here, so those chunks are already there.
     from_first = snapshots[first].chunks(lambda _: to_first)
     from_second = snapshots[second].chunks(lambda _: to_second)
     for index, (first_chunk, second_chunk) in enumerate(zip(from_first, from_second, strict=True)):

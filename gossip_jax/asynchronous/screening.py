@@ -51,7 +51,11 @@ class Summary:
     magnitudes: Sequence[float] = ()
 
     def is_stale(self, other: Summary) -> bool:
-        """Whether this replica must be replaced by the other: it lags more than its speed explains."""
+        """Whether this replica must be replaced by the other.
+
+        If only one of the two is untrained, that one is stale. Otherwise this replica is stale if its
+        lag exceeds both `max_lag` and what its speed explains.
+        """
         if self.is_untrained != other.is_untrained:
             return self.is_untrained
         lag = other.step - self.step
@@ -60,6 +64,8 @@ class Summary:
         else:
             is_far = lag > self.max_lag
         slowdown = self.step_seconds / max(other.step_seconds, 1e-9) if self.is_timed else 1
+        # Between two exchanges, this peer makes `gap` steps and the other `gap * slowdown`, so this one
+        # falls behind by `gap * (slowdown - 1)`. A lag of two gaps is allowed at any speed.
         explained_lag = self.gap * (2 + _SLOWNESS_MARGIN * max(slowdown - 1, 0))
         return is_far and lag > explained_lag
 
@@ -88,6 +94,7 @@ class Progress:
         self._last_step_at = now
         self._gap = 0  # the steps since the replica was last mixed, replaced or passed on
         self._durations: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
+        # The latest finished gaps. A guess of 2 steps stands in before the first exchange.
         self._gaps: collections.deque[int] = collections.deque([2], maxlen=_GAPS)
 
     def count_step(self, now: float) -> None:
@@ -98,7 +105,11 @@ class Progress:
         self._last_step_at = now
 
     def count_transfer(self, staleness: int) -> None:
-        """Notes that the replica was mixed, replaced or passed on, as of `staleness` steps ago."""
+        """Notes that the replica was mixed, replaced or passed on.
+
+        `staleness` is the number of steps since the snapshot of that transfer. The next gap includes
+        them, because the transfer did not make up for the lag that arose during those steps.
+        """
         self._gaps.append(self._gap)
         self._gap = staleness
 

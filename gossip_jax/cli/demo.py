@@ -35,7 +35,8 @@ SETTINGS = Config(
     learning_rate=0.001,
     momentum=0.99,
     checkpoint_every=0,  # the runs are short
-    backend="vmap",  # programs compile and warm up concurrently, which could deadlock on several GPUs
+    # All workers share one device. The runs warm up concurrently, which could deadlock on several GPUs.
+    backend="vmap",
 )
 _FREQUENCY = 1 / 32  # communications per step, for the protocols that can communicate rarely
 _BASELINES = {"all_reduce": "with All-reduce", "no_communication": "without communication"}
@@ -94,7 +95,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _settings_of(protocol: str) -> dict[str, object]:
-    """Returns the settings that choose a protocol, with its defaults and the demo's frequency."""
+    """Returns the settings that choose a protocol and its defaults.
+
+    The protocol communicates at the demo's frequency, or at every step if it needs that.
+    """
     spec = SPECS[protocol]
     return {**spec.defaults, **at_frequency(protocol, 1 if spec.is_of_every_update else _FREQUENCY)}
 
@@ -143,7 +147,7 @@ def plot(results: Mapping[str, Result]) -> Figure:
         megabytes_sent = result.bytes_sent_per_worker / 1e6
         if megabytes_sent:
             series.append(Series(name, [megabytes_sent], [_accuracy(result)], color, "", marker))
-        else:
+        else:  # a series without x values is drawn as a horizontal line
             series.append(Series(name, [], [_accuracy(result)], color, "--", ""))
     axes = (
         Axis("MB sent by a worker (log scale)", is_log=True),

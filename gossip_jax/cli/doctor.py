@@ -99,7 +99,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _check(options)
         if options.link_mbit is not None:
             link = timing.Timing.of_link(options.link_mbit, options.latency_ms / 1000)
-            print(advice.flags(options.workload, link, [1] * options.workers))
+            print(advice.flags(options.workload, link, [1] * options.workers))  # one device a machine
             return
         processes = options.checked()
         _show_software()
@@ -109,6 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         settings = {"command": "doctor", "versions": provenance.versions(), **numerics.here()}
 
         def examine_together(process_group: ProcessGroup, proposal: str) -> None:
+            """Runs all checks. Each stage begins with a barrier, so the coordinator notices a hang."""
             _examine(
                 options, process_group, lambda stage: process_group.barrier(f"the start of {stage}")
             )
@@ -122,7 +123,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         except TimeoutError as error:
             _fail(f"{error}: it hangs, or needs a longer --progress-timeout")
         except children.ChildEndedError as error:
-            if error.code <= 0:
+            if error.code <= 0:  # a signal ended the child, or it exited with 0 but gave no answer
                 _fail(str(error))
             raise SystemExit(error.code) from None  # the reason has been printed
 
@@ -169,7 +170,7 @@ def _examine(options: Options, processes: ProcessGroup, begin: children.OnStage)
     faults: list[str] = []
     if any(processes.all_gather(plugins.fallback() is not None, "the check of the plugins")):
         faults.append("an accelerator plugin is installed, but JAX runs on the CPU")
-    if processes.size > 1:
+    if processes.size > 1:  # each process gets one worker for each of its devices
         processes.division = [
             len(process_devices) for process_devices in layout.devices_by_rank(processes)
         ]
@@ -269,7 +270,7 @@ def _show_launches(num_workers: int) -> None:
 def _show_timing(options: Options, processes: ProcessGroup, devices: Sequence[Any]) -> None:
     """Times each machine and an exchange. With several processes, it also prints suggested flags.
 
-    The exchange is between this machine's devices, or else between one device of each process.
+    A single process times the exchange between its devices. Several time it between one device of each.
     """
     speeds = timing.speeds(processes)
     devices_by_rank = layout.devices_by_rank(processes)

@@ -34,7 +34,7 @@ class Options:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. It exits with 2 on bad input."""
     options = tyro.cli(Options, prog="gossip-jax evaluate", args=arguments)
-    make_console()  # messages may hold any path
+    make_console()  # makes the output escape what it cannot encode, since messages may hold any path
     with reported(ValueError, OSError):
         require_devices()
         scores = rescoring.scores(options.run, options.task, options.split, options.data_dir)

@@ -59,7 +59,7 @@ class Options:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. It exits with 2 on bad input."""
     options = tyro.cli(Options, prog="gossip-jax export", args=arguments)
-    make_console()  # messages may hold any path
+    make_console()  # makes the output escape what it cannot encode, since messages may hold any path
     if "JAX_PLATFORMS" not in os.environ:  # a running job may hold the accelerators
         jax.config.update("jax_platforms", "cpu")
     with reported(ValueError, OSError):

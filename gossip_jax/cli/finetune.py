@@ -47,6 +47,7 @@ class _Cluster:
     ) -> tuple[Mapping[int, TextInContext], Mapping[str, Any] | None]:
         """Sends this process's `reading`, and returns the known readings by process ID.
 
+        A *reading* describes a process's text, and the context length at which it is cut.
         The second result is the run's settings if it has begun without this process, or else None.
         """
         return rendezvous.survey(self.processes, "data", reading)
@@ -54,7 +55,7 @@ class _Cluster:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. Its exit codes are those of `gossip-jax train`."""
-    make_console()  # messages may hold any path
+    make_console()  # makes the output escape what it cannot encode, since messages may hold any path
     memory.reuse_freed_blocks(_LARGEST_KEPT)  # before the tokenizer starts its threads
     options = _parse(arguments, Options())
     cluster = _Cluster(options.processes)
@@ -93,5 +94,7 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
             training=options.training, asynchrony=options.asynchronous, output=options.output
         )
         training = dataclasses.replace(options.training, **frontend.auto_workers(config, count_workers))
+    # A detected cluster is kept, so that it need not be detected again. Other options stay as typed,
+    # since `checked` may have filled in the process ID, and `main` asks whether the user gave one.
     processes = discovered if options.processes.coordinator == AUTO else options.processes
     return dataclasses.replace(options, training=training, processes=processes)

@@ -57,7 +57,7 @@ class Options:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. Exits with the code of the first process that failed, or 2 on bad input."""
-    make_console()  # messages may hold any path
+    make_console()  # makes the output escape what it cannot encode, since messages may hold any path
     words = sys.argv[1:] if arguments is None else list(arguments)
     separator = words.index("--") if "--" in words else len(words)
     launch_arguments = words[:separator]

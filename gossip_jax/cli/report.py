@@ -64,7 +64,13 @@ def run(
     known_tables: Callable[[], Sequence[Table]] = tuple,
     build_report: Callable[[Results], Document] = build,
 ) -> None:
-    """Writes the report. A project passes its own tables, and a builder that adds its own pages."""
+    """Writes the report.
+
+    Args:
+      options: the command's flags.
+      known_tables: `known_tables()` returns a project's own tables; by default, none.
+      build_report: `build_report(results)` returns the document. A project may add its own pages.
+    """
     console = make_console()
     with reported(ValueError, OSError):
         options.check()

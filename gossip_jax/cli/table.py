@@ -37,7 +37,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def run(
     options: Options, find: Callable[[str], Path] = Path, report_command: str = "gossip-jax report"
 ) -> None:
-    """Runs a table. A project passes `find` to look its tables up by name."""
+    """Runs a table.
+
+    Args:
+      options: the command's flags.
+      find: `find(options.table)` returns the table's file. A project may look its tables up by name.
+      report_command: the command that is suggested as the next step.
+    """
     console = make_console()
     memory.reuse_freed_blocks()
     with reported(ValueError, OSError, kept=options.out):

@@ -54,10 +54,10 @@ class Options:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command.
 
-    It exits with 2 on bad input, 1 if a worker diverged, 128 + N after signal N, and with the
-    supervisor's codes if a process is lost.
+    It exits with 2 on bad input, 1 if a worker diverged, 128 + N after signal N, and with `PEER_LOST`
+    or `LEFT_BEHIND` of `cluster.messages` if a process is lost.
     """
-    make_console()  # messages may hold any path
+    make_console()  # makes the output escape what it cannot encode, since messages may hold any path
     options = parse(sys.argv[1:] if arguments is None else arguments)
     run(options.run, options.processes, is_scheduled=options.processes.process_id is None)
 
@@ -102,7 +102,7 @@ def run(
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
-        console = make_console(quiet=bool(processes.process_id))
+        console = make_console(quiet=bool(processes.process_id))  # of several, only process 0 prints
         may_use_jax = not processes.is_distributed
         count_auto_workers = functools.partial(count_workers, processes)
         divide_workers = functools.partial(workers_per_process, processes=processes)
@@ -136,11 +136,14 @@ def run(
         has_local_coordinator = (processes.coordinator or "").startswith("localhost:")
         # Processes on one host with a local coordinator were started by `gossip-jax launch`.
         is_launched = not process_group.spans_hosts and has_local_coordinator
+        # A scheduler or `launch` numbers the processes again, so the command that resumes the run needs
+        # their addresses and IDs only if the user started each one by hand.
         if is_scheduled or is_launched:
             resume_flags = "--trust-network" if processes.trust_network else ""
         else:
             resume_flags = processes.continuation(process_group.hosts)
-        # Once one of its processes has finished, `launch` does not wait long for the others.
+        # The supervisor exports after the processes have parted, so that none waits for the export. But
+        # under `launch` the trainer does: once one process has finished, `launch` soon kills the rest.
         defers_export = process_group.size > 1 and not is_launched
         out = directory(proposal)
         is_export_pending = _train(config, out, process_group, resume_flags, defers_export)
@@ -155,6 +158,7 @@ def run(
 
     settings = _shared_settings(config, processes)
     overlaps = config.communication.overlap > 0
+    # Workers may exchange in pairs under a protocol with a schedule, and under any that a user wrote.
     has_pairs = config.spec.needs_schedule or user_objects.is_own(config["protocol"])
     rescue = Rescue(save_snapshot, resume_hint)
     is_branch = bool(config["init_from"])
@@ -202,9 +206,10 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     """Returns everything on which the processes of a run must agree."""
     settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
     del settings["accumulate"]  # each process may choose it to suit its machine's memory
-    del settings["origin"]  # the trainers find it together
+    del settings["origin"]  # the checkpoint of --init-from, which the trainers find together later
+    # A default that depends on the run's length is not compared: a new process has yet to derive it.
     for name in settings.pop("derived_defaults"):
-        settings[name] = None  # a new process has yet to derive it
+        settings[name] = None
     return settings | {
         division.SETTING: workers_per_process(config, processes),
         "backend": config.training.backend,
@@ -228,7 +233,8 @@ def _train(
 ) -> bool:
     """Trains into the directory `out`, and returns whether this process has yet to export.
 
-    `flags` describe the processes, and become part of the suggested command that resumes the run.
+    `flags` describe the processes, and become part of the suggested command that resumes the run. With
+    `defers_export`, the process that writes `--export` leaves that to its caller, and returns True.
     """
     console = make_console(quiet=not process_group.is_first)
     stopwatch = Stopwatch("reading")
@@ -249,7 +255,8 @@ def _train(
                         run, console, signals, stopwatch.enter, flags, train_epochs=driver.epochs
                     )
                 except Interrupted:
-                    # If only some processes leave, the coordinator restarts the others from here.
+                    # Each process reports its signal, or 0 for none. If only some processes leave, the
+                    # coordinator restarts the others from here.
                     process_group.barrier(STOP_BARRIER, signals.received or 0)
                     raise
         frontend.show_result(config, record, out, console)

@@ -45,7 +45,7 @@ def shared_secret() -> bytes:
         return os.fsencode(environment_secret)  # the same bytes in any locale
     path = user_cache() / "secret"
     try:
-        cache.private_root()
+        cache.private_root()  # creates the file's folder, and closes it to other users
         if not path.exists():
             _create_secret(path)
         secret = path.read_bytes()
@@ -104,6 +104,7 @@ class Authenticator:
         for connection, pending in list(self._pending.items()):
             try:
                 received = connection.receive() if connection in readable else []
+                # The two ends take turns in a handshake, so only one message is due.
                 hello = self._advance(connection, pending, received[0]) if received else None
                 if hello:
                     completed.append((connection, hello))

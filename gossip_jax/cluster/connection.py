@@ -77,9 +77,10 @@ class Connection:
                 return messages[0]
 
     def close_gracefully(self, timeout: float) -> None:
-        """Closes the connection once the other end has read everything, or after `timeout` seconds.
+        """Stops sending, and closes once the other end has closed or is silent for `timeout` seconds.
 
-        Closing a socket with unread data makes TCP drop what was sent last.
+        Until then it discards what arrives, because closing a socket with unread data makes TCP drop
+        what was sent last.
         """
         with contextlib.suppress(OSError):
             self._socket.settimeout(timeout)

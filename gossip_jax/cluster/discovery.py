@@ -30,9 +30,10 @@ class _Cluster(NamedTuple):
 
 
 def resolve(options: ProcessOptions) -> ProcessOptions:
-    """Replaces `--coordinator auto` by what JAX detects. Other options are returned unchanged.
+    """Replaces `--coordinator auto` by the address, process ID and count that JAX detects.
 
-    If processes share a host, this also sets JAX_LOCAL_DEVICE_IDS for the trainers.
+    On a TPU pod, `on_lost` becomes "stop". If this process may use only certain GPUs, the call also
+    sets JAX_LOCAL_DEVICE_IDS for the trainers. Without `auto`, the options are returned unchanged.
 
     Raises:
       ValueError: there is no cluster, a package that its detection needs is missing, the cluster
@@ -76,7 +77,11 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
 
 
 def _detection_method() -> str | None:
-    """Returns JAX's `cluster_detection_method`. Raises ValueError if it needs a missing package."""
+    """Returns JAX's `cluster_detection_method`; None lets JAX choose by the environment.
+
+    Raises:
+      ValueError: the detection needs a missing package.
+    """
     if "OMPI_MCA_orte_hnp_uri" in os.environ:  # Open MPI up to version 4
         return None
     if "OMPI_COMM_WORLD_SIZE" in os.environ:
@@ -110,13 +115,17 @@ def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster
 
 
 def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> None:
-    """Joins the cluster's processes. By itself, JAX would use any address, and all interfaces."""
+    """Joins the cluster's processes, at an address that is private or trusted.
+
+    The addresses are chosen here, because JAX would connect to any, and listen on all interfaces.
+    """
     detected = transport.detected_service(method, timeout)
     if detected is None:
         raise ValueError("JAX detects none")
     service = Address.parse(detected)
     bound = address.listening_addresses(service, trust_network)[0]  # JAX takes only one
     hosts = address.resolve(service.host, trust_network)
+    # An empty `bound.host` stands for all interfaces: none of the service's addresses is local.
     host = bound.host or min(hosts, key=lambda host: ":" in host)  # IPv4 first, as for the listener
     jax.distributed.initialize(
         str(Address(host, service.port)),
@@ -144,8 +153,9 @@ def _agree(timeout: float, uses_gpu: bool) -> _Cluster:
     ]
     hosts, names, ports = zip(*map(json.loads, rows), strict=True)
     has_several_hosts = len(set(names)) > 1
+    # Process 0 will start the coordinator, at the free port that it has offered.
     coordinator = Address(names[0] if has_several_hosts else "127.0.0.1", ports[0])
-    chosen_gpus = jax.config.values["jax_cuda_visible_devices"]
+    chosen_gpus = jax.config.values["jax_cuda_visible_devices"]  # set by `jax.distributed.initialize`
     shares_host = hosts.count(host) > 1
     gpus = chosen_gpus if shares_host and chosen_gpus != "all" and uses_gpu else None
     cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)

@@ -45,7 +45,10 @@ def pool_to_divide() -> Pool | None:
 
 
 def _list_with_driver() -> list[str]:
-    """Returns nvidia-smi's line for each GPU, with its UUID. WSL has no device files to count."""
+    """Returns nvidia-smi's line for each GPU, with its UUID, or [] if that program cannot run.
+
+    This also finds the GPUs under WSL, which has no device files to count.
+    """
     try:
         listed = subprocess.run(
             ["nvidia-smi", "--list-gpus"], capture_output=True, text=True, timeout=60

@@ -128,7 +128,7 @@ class _Child:
                     _print(f"[{self._name}] {line}", target)
 
     def kill(self) -> None:
-        """Kills the process, and prints the rest of its output. JAX's runtime would catch SIGTERM."""
+        """Sends SIGKILL, since JAX's runtime would catch SIGTERM, and prints the remaining output."""
         self.process.kill()
         self.process.wait()
         while self.pipes:
@@ -148,9 +148,13 @@ class _Child:
 def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child | None:
     """Returns the child that made the run fail, or None if the run finished.
 
-    A killed child is not a failure yet: the others decide for themselves whether they continue. Of
-    several failed children, the cause is the one that did not exit because of another. A hung child is
-    not waited for. An exit code of 128 or more means that a signal ended the child.
+    A child that fails by itself is returned at once. That does not hold for one that a signal ended
+    (an exit code of 128 or more) or that exited because of another (`PEER_LOST`, `LEFT_BEHIND`): the
+    others decide for themselves whether they continue. The run finished if any child exits with 0.
+    Otherwise a child that a signal ended is taken for the cause.
+
+    Once a child has exited with 0 or `PEER_LOST`, the run is over. The others then have
+    `_GRACE_PERIOD` to exit, so that a hung child is not waited for.
     """
     deadline = float("inf")
     while True:

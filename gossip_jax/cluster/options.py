@@ -190,7 +190,7 @@ class ProcessOptions:
         assert self.num_processes is not None
         without = tuple(process for process in range(self.num_processes) if process not in hosts)
         changed = dataclasses.replace(self, without=without, min_processes=None)
-        if not has_coordinator or 0 in without:  # the first process starts a coordinator
+        if not has_coordinator or 0 in without:  # the first remaining process starts a new coordinator
             port = Address.parse(self.coordinator or "").port
             changed = dataclasses.replace(changed, coordinator=str(Address(hosts[min(hosts)], port)))
         words = []

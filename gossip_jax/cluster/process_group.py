@@ -31,7 +31,11 @@ _MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead mach
 
 
 class DistributedGroup(ProcessGroup):
-    """The trainers of one generation. Their barriers go through the coordinator, not through JAX."""
+    """The trainers of one generation. Their barriers go through the coordinator, not through JAX.
+
+    Each barrier is a call of `client.post(name, value, timeout, next_timeout)`. The first timeout
+    limits the wait for the others at this barrier, and the second the time until all pass the next.
+    """
 
     def __init__(
         self, start: Start, options: ProcessOptions, client: HeartbeatClient, snapshots: SnapshotStore
@@ -166,8 +170,8 @@ def _send_bytes(
     """Sends arrays from the process of rank `source` to the process of rank `target`.
 
     All processes must call this function. `devices` holds one device of each, by rank, and `arrays` is
-    empty except at the source. JAX's `multihost_utils` would fail if the processes have different
-    numbers of devices.
+    empty except at the source. JAX's `multihost_utils` is not used, because it fails if the processes
+    have different numbers of devices.
 
     Returns:
       At the target, the arrays' bytes as uint8 [num_bytes]. In the other processes, None.
@@ -181,6 +185,7 @@ def _send_bytes(
     pieces = packing.pieces(arrays, _MESSAGE_BYTES)
     for start in range(0, num_bytes, _MESSAGE_BYTES):
         stop = min(start + _MESSAGE_BYTES, num_bytes)
+        # Each process supplies its own row of `rows`, and only the source's row is sent.
         piece = next(pieces) if arrays else np.zeros(stop - start, np.uint8)
         rows = jax.make_array_from_callback(
             (len(devices), len(piece)), NamedSharding(mesh, spec), lambda _, piece=piece: piece[None]

@@ -51,7 +51,7 @@ class Reachability:
                     listen_error = f"--jax-port: {error}"
             reports = self._processes.all_gather([listen_error, _port_range()], "the network check")
             problem, port_range = reports[0]
-            if problem:
+            if problem:  # without --jax-port, a restart chooses another free port
                 self._fail(0, problem, is_transient=self._options.jax_port is None)
             remedy = (
                 f"open that port in its firewall, or choose an open one with --jax-port. Gloo and NCCL "
@@ -62,7 +62,8 @@ class Reachability:
     def await_service(self, address: Address) -> None:
         """Makes the other processes wait until the first one runs JAX's coordination service.
 
-        If a process connected too early, gRPC would pause before its next attempt.
+        If a process connected too early, gRPC would pause before its next attempt. The wait is no
+        longer than about that pause, after which the process continues anyway.
         """
         self._processes.all_gather(None, "the start of JAX")  # the check's listener is closed by then
         deadline = time.monotonic() + _GRPC_BACKOFF
@@ -145,8 +146,12 @@ class Reachability:
         return target if self._is_joining[target] and not self._is_joining[source] else source
 
     def _fail(self, culprit: int, problem: str, is_transient: bool = False) -> NoReturn:
-        """Raises in the process of rank `culprit`. The others wait until their trainers are killed."""
-        while self._rank != culprit:
+        """Raises in the process of rank `culprit`. The others wait until their trainers are killed.
+
+        A culprit that is only joining gets a ValueError, and exits. A member of a run under way gets a
+        RuntimeError, as does any culprit if the problem `is_transient`.
+        """
+        while self._rank != culprit:  # the culprit never reaches this barrier
             self._processes.barrier("the report of a network fault")
         if is_transient or not self._is_joining[culprit]:
             # An exit would end a run that is under way. So the problem is raised like a failure of

@@ -57,7 +57,9 @@ class Rendezvous:
         self._may_serve = options.process_id == options.expected[0]
 
     def connect(self) -> Connection:
-        """Returns an authenticated connection.
+        """Returns an authenticated connection, and retries until the coordinator answers.
+
+        If none is running, the first of the expected processes starts one.
 
         Raises:
           ValueError: no coordinator answered within --join-timeout, it has a different secret, or
@@ -190,7 +192,9 @@ def survey[Value](
         reports = {other.process: other for other in inventory.reports if other.topic == topic}
         if has_reported and process in reports and reports[process].sender != report.sender:
             raise ValueError(f"two processes have --process-id {process}")
-        # The first answer may still hold the report of an earlier process with this ID.
+        # The first answer may still hold the report of an earlier process with this ID, so the check
+        # above waits until this process's report has replaced it. Only an answer with reports proves
+        # that the report arrived, since `_ask` returns an empty one if the connection fails.
         has_reported = bool(inventory.reports)
         reports[process] = report
         arrived = reports.keys() - values.keys()
@@ -215,7 +219,7 @@ def survey[Value](
 
 
 def _ask(rendezvous: Rendezvous, report: Report) -> Inventory:
-    """Sends a report over a new connection, and returns the coordinator's answer."""
+    """Sends a report over a new connection. Returns the answer, or an empty one if that is lost."""
     with contextlib.closing(rendezvous.connect()) as connection:
         try:
             connection.send(report)

@@ -56,7 +56,7 @@ def supervise(
       settings: what must be equal in all processes.
       proposal: a text that all processes must agree on, such as the run's directory. Every trainer, of
         every generation, gets the one that the first process proposed.
-      rescue: called in the supervisor if the coordinator's machine is lost.
+      rescue: how the supervisor saves the run if its trainer cannot, as when the coordinator is lost.
       exchanges_on_cpu: whether the CPU devices communicate even beside accelerators, as for --overlap.
       has_pairs: whether two devices may exchange by themselves, as in gossip.
       is_branch: whether this process gives --init-from.
@@ -111,7 +111,8 @@ def _run_trainer(
             with reported():
                 result = train(processes, assignment.start.proposal)
         except SystemExit as exit:
-            # All processes agree on a `Stopped`, so they shut down together, as after a success.
+            # `reported` turns an error into a SystemExit, whose context is that error. All processes
+            # agree on a `Stopped`, so they shut down together, as after a success.
             if not isinstance(exit.__context__, Stopped):
                 raise
             code = exit.__context__.exit_code
@@ -146,7 +147,7 @@ def _join_network(
     transport.configure_gloo(host)
     is_nccl_at_host = transport.configure_nccl(host)
     # XLA compiles for its number of threads. With jaxlib 0.12, the collectives of programs that
-    # differ in that number wait for each other for ever.
+    # differ in that number wait for each other for ever. So all processes take the largest number.
     num_threads = xla.cpu_threads(spare=1 if exchanges_on_cpu else 0)
     xla.set_cpu_threads(max(processes.all_gather(num_threads, "the number of threads")))
     reachability = Reachability(start, options, processes)
@@ -176,6 +177,7 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Ad
     """Joins the generation's `jax.distributed` system, with this process's share of the GPUs."""
     start = assignment.start
     pool = assignment.gpu_pool
+    # The share is empty if there are no GPUs to divide, or fewer than processes. JAX then gets no IDs.
     gpus = equal_parts(pool.size, start.pool_size)[start.pool_rank] if pool else ()
     sigterm_handler = signal.getsignal(signal.SIGTERM)
     jax.distributed.initialize(
