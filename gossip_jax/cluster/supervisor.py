@@ -4,8 +4,9 @@ Native code cannot be trusted to return once a peer is lost. So training runs in
 may be killed at any moment, and the supervisor, which never creates a JAX backend, forks the next one.
 
 The *snapshot* is a copy in memory of the state of this process's workers, which outlives the trainer.
-The trainers of all processes that train together are a *generation*. The *proposal* is a text that all
-processes agree on, such as the run's directory. An exit code of 128 + n stands for signal n.
+Its *position* is the epoch and step of that state. The trainers of all processes that train together
+are a *generation*. The *proposal* is a text that all processes agree on, such as the run's directory.
+An exit code of 128 + n stands for signal n.
 """
 
 import contextlib
@@ -51,11 +52,15 @@ class Assignment(NamedTuple):
 
 
 class Rescue(NamedTuple):
-    """What a supervisor does if its trainer cannot save the run. Both functions get the proposal."""
+    """What a supervisor does if its trainer cannot save the run."""
 
     save: Callable[[SnapshotStore, str], object]
+    """`save(snapshots, proposal)` writes the snapshot as a checkpoint."""
     hint: Callable[[Mapping[int, str], str], str]
-    """Returns how to continue without the coordinator's machine, given the others' addresses."""
+    """`hint(survivors, proposal)` returns how to continue without the coordinator's machine.
+
+    `survivors` maps the ID of each remaining process to its address.
+    """
 
 
 class _Trainer:
@@ -80,7 +85,8 @@ class _Trainer:
     def join(self, timeout: float) -> int:
         """Waits for a trainer that is done, and returns its exit code.
 
-        A trainer whose exit hangs is killed. The code is then the one that it has announced, if any.
+        A trainer whose exit hangs is killed. The code is then the one that it has announced in
+        `Finished`, or else `PEER_LOST`.
         """
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
@@ -177,6 +183,7 @@ class Supervisor:
         self._survivors: dict[int, str] = {}
         self._is_rescued = False  # no trainer has started since the snapshot was saved
         self._stop_request = StopRequest()
+        # The original handler of each stop signal, which `_restore_handlers` puts back.
         self._handlers = {number: signal.getsignal(number) for number in stop_signals()}
 
     def run(self) -> int:
@@ -248,10 +255,11 @@ class Supervisor:
         self._last_heard = self._clock.now
 
     def _reconnect(self, reason: str) -> None:
-        """Kills the trainer and waits for the coordinator, but at most once between two epochs.
+        """Kills the trainer and waits for the lost coordinator, or else ends this process.
 
-        If the coordinator is lost right after a process has left, it has ended with that process's
-        machine, and is not waited for.
+        It does not wait under `--on-lost stop`, if the trainer is done, or if the snapshot has not
+        advanced since the last loss. Nor does it wait if the run has stopped for a signal and has not
+        continued yet: the coordinator has then ended with the machine of a process that left.
         """
         self._wait_for_snapshot()
         position = self._snapshots.position or Position()
@@ -264,7 +272,7 @@ class Supervisor:
         announce(f"{reason}; waiting for it")
         self._coordinator.close()
         self._kill_trainer()
-        if self._rescue and position:
+        if self._rescue and position:  # the position of the start is false
             self._save()
             self._resume_hint = self._rescue.hint(self._survivors, self._hello.proposal)
             announce(f"if it is gone for good, press Ctrl-C, and {self._resume_hint}")
@@ -289,7 +297,8 @@ class Supervisor:
             case messages.Released(number):
                 if self._trainer:
                     if number == self._trainer.snapshot_barrier:
-                        # From now on, only the new snapshot is worth waiting for.
+                        # The trainer overwrites the snapshot after this barrier. Clearing the old one
+                        # now makes `_wait_for_snapshot` wait for the new one.
                         self._snapshots.clear()
                         self._trainer.has_begun_snapshot = True
                     self._trainer.connection.try_send(message)
@@ -369,7 +378,10 @@ class Supervisor:
             os._exit(code)
 
     def _check_heartbeat(self, trainer: _Trainer) -> None:
-        """Kills a trainer that has been silent for too long, and reports it as hung."""
+        """Kills a trainer that has been silent for too long, and reports it as hung.
+
+        If it had already finished the run, this process exits with the trainer's code instead.
+        """
         timeout = self._options.peer_timeout
         if trainer.is_starting:  # loading a GPU or TPU plugin holds the GIL, which stops the heartbeats
             timeout = max(timeout, self._options.join_timeout)
@@ -480,7 +492,11 @@ class Supervisor:
     # Exiting
 
     def _abort(self, reason: str, code: int, saves: bool = True) -> NoReturn:
-        """Ends the trainer and this process before the run is over. `saves` saves the snapshot."""
+        """Ends the trainer and this process before the run is over. `saves` saves the snapshot.
+
+        The exit code is `code`, or that of SIGTERM if this process is leaving. If the trainer is
+        already done, `reason` is not printed, and the exit code is the trainer's.
+        """
         if self._trainer and self._trainer.is_done:
             self._exit_like_trainer(self._trainer.join(self._options.peer_timeout))
         self._kill_trainer()
@@ -518,11 +534,11 @@ class Supervisor:
         raise SystemExit(code)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """Forwards a stop signal to the trainer, or exits if there is no trainer.
+        """Forwards a stop signal to the trainer, or exits if there is none or this process is leaving.
 
-        Unless the signal is urgent, it is held back in two cases. An unsaved snapshot waits for a
-        trainer that can save it. And if this process is leaving, the coordinator decides when the
-        trainer stops.
+        A signal is urgent if it demands an immediate exit, as a second Ctrl-C does. Any other signal is
+        only recorded in two cases. An unsaved snapshot waits for a trainer that can save it. And if
+        this process is leaving, the coordinator decides when the trainer stops.
         """
         trainer = self._trainer
         is_first = self._stop_request.signal is None
@@ -549,7 +565,10 @@ def _is_readable(connection: Connection) -> bool:
 
 
 def _describe(start: Start, num_processes: int) -> str | None:
-    """Returns the line that tells the user about a new generation; None for a normal start."""
+    """Returns the line that tells the user about a new generation.
+
+    The result is None for a first generation that has all processes.
+    """
     num_members = len(start.processes)
     if num_members == num_processes:
         members = f"all {num_members} processes"

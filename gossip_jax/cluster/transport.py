@@ -45,9 +45,14 @@ def configure_gloo(host: str) -> None:
 
 
 def detected_service(method: str | None, timeout: int) -> str | None:
-    """Returns the address at which `jax.distributed.initialize` would serve; None without a cluster."""
+    """Returns the address at which `jax.distributed.initialize` would serve; None without a cluster.
+
+    `method` and `timeout` are its `cluster_detection_method` and `initialization_timeout`.
+    """
     clusters = importlib.import_module("jax._src.clusters").ClusterEnv
     address = os.environ.get("JAX_COORDINATOR_ADDRESS")
+    # The three Nones and the results after the address are the number of processes, this process's ID
+    # and its local devices.
     detected = clusters.auto_detect_unset_distributed_params(address, None, None, None, method, timeout)
     return detected[0]
 

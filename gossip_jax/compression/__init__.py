@@ -167,7 +167,7 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
 
         The result is None for other compressors, and if one of the functions has been replaced.
         """
-        sparsifier = getattr(compressor.decode, "__self__", None)
+        sparsifier = getattr(compressor.decode, "__self__", None)  # the object of a bound method
         if isinstance(sparsifier, _TopK) and compressor == sparsifier.as_compressor(compressor.name):
             return sparsifier
         return None
@@ -200,7 +200,10 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
     def entries(
         self, message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array
     ) -> tuple[Array, Array]:
-        """Returns a message's values and their `Blocks.positions`, as two vectors [blocks * k]."""
+        """Returns a message's values and their positions in the flattened array, both [blocks * k].
+
+        An entry that was selected from a block's padding has a position past the array's end.
+        """
         value_bytes, indices = self._parse(message, shape)
         values = self.values.decode(value_bytes, indices.shape, dtype, key)
         return values.ravel(), self.blocks(shape).positions(indices).ravel()

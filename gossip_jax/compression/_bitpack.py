@@ -44,6 +44,8 @@ def _regrouped(fields: Array, old_width: int, new_width: int) -> Array:
     old_starts = np.arange(0, period, old_width)[None, None]
     new_starts = np.arange(0, period, new_width)[None, :, None]
     offsets = old_starts - new_starts  # [1, new field, old field]
+    # Every old field of a period is added to every new field. Bits that belong to another new field
+    # are shifted out on the right, or land above `new_width`, where the final mask removes them.
     left_shifts = np.clip(offsets, 0, 31).astype(np.uint32)
     right_shifts = np.clip(-offsets, 0, 31).astype(np.uint32)
     fields_per_period = period // old_width

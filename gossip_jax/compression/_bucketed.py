@@ -23,8 +23,9 @@ def bucketed(
 ) -> tuple[Buckets, list[Compressor]]:
     """Divides the leaves into buckets, and returns the buckets and a compressor for each.
 
-    A leaf of more than `largest` bytes stays alone. Leaves of one shape are stacked. Top-k treats
-    blocks independently, so it joins all leaves whose blocks are equally large.
+    A leaf of more than `largest` bytes stays alone. For most compressors, a bucket is a stack of leaves
+    of one shape. Top-k treats blocks independently, so its bucket is a vector of leaves whose blocks
+    are equally large.
     """
     sparsifier = _TopK.of(compressor)
     if sparsifier is None:
@@ -70,7 +71,10 @@ def _stacked(compressor: Compressor) -> Compressor:
 
 
 def _joined_top_k(sparsifier: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
-    """Returns top-k for several joined arrays. Each array's selected values are compressed alone."""
+    """Returns top-k for several joined arrays. Each array's selected values are compressed alone.
+
+    `members` says how each array is cut into blocks, in the order in which the arrays are joined.
+    """
     blocks = JoinedBlocks(tuple(_run_lengths(members)))
     block_counts = [member.count for member in members]
     value_compressor = _stacked(sparsifier.values)
@@ -82,6 +86,7 @@ def _joined_top_k(sparsifier: _TopK[Blocks], members: Sequence[Blocks]) -> Compr
     separate_bytes = sum(sparsifier.index_bytes(count, blocks.size) for count in block_counts)
     padding_bytes = separate_bytes - sparsifier.index_bytes(blocks.count, blocks.size)
 
+    # These two functions compress only the selected values, [blocks, k]. `_TopK` adds the indices.
     def encode(rows: Array, key: Array) -> Array:
         messages = [value_compressor.encode(stack, key).ravel() for stack in as_stacks(rows, shapes)]
         return jnp.concatenate([*messages, jnp.zeros(padding_bytes, jnp.uint8)])

@@ -230,6 +230,8 @@ def total_weight(round: Round, weights: Weights, axis_name: AxisName) -> Float[A
     """Returns the sum of the weights that this worker gives to its contacts. Nothing is sent."""
     workers = axis.bound(axis_name)
     edge_weights = _by_edge(weights, round, axis_name)
+    # On one device, with peers or with routes that few workers use, `WeightedSum` can visit only the
+    # contacts. So each worker contributes a 1 to a weighted sum, in place of a look at every route.
     if workers.num_devices == 1 and (round.peer is not None or not round.graph.has_full_routes):
         return weighted_neighbour_sum(jnp.ones((), float), round, edge_weights, axis_name)
     all_edges = contacts.on_route(round.graph)
@@ -311,7 +313,7 @@ def mean(
 
     def mean_on_device(leaf: Array) -> Array:
         leaf = wire.round_to(leaf, wire_dtype)
-        if workers.replicas is None:
+        if workers.replicas is None:  # each device holds one worker
             return leaf
         device_mean = _mean_of_rows(replica_rows(leaf, workers), row_weights)
         return wire.round_to(device_mean, wire_dtype)
@@ -339,7 +341,7 @@ def towards_mean(
 
     def moved(leaf: Array) -> Array:
         rounded = wire.round_to(leaf, wire_dtype)
-        if workers.replicas is None:
+        if workers.replicas is None:  # each device holds one worker
             device_mean = rounded
         else:
             device_mean = _exact_mean(replica_rows(rounded, workers), row_weights)
@@ -422,6 +424,7 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
     def mean_of_shard(leaf: Array, weights: Array | None) -> Array:
         slices = _slices(leaf, num_devices)
+        # The True makes `encode` send raw bits. Device d receives slice d of every device.
         received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
         slice_mean = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
         means = lax.all_gather(wire.encode(slice_mean, dtype, True), workers.devices, tiled=True)
@@ -459,7 +462,8 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
         rows = all_to_all(_slices(leaf, num_devices))
         mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)
-        # A device of little weight would have to move far, and so makes up for only part of the error.
+        # The rounded gaps no longer have a weighted mean of 0. This device subtracts the `excess` from
+        # its own gap. One of little weight would have to move far, and so makes up for only a part.
         relative_weight = 1 if weights is None else jnp.maximum(weights[device] / weights.mean(), 0.25)
         excess = _mean_of_rows(_finite.without_masks(gaps), weights) * (num_devices / relative_weight)
         gap_slices = all_to_all(gaps).at[device].add(-excess)

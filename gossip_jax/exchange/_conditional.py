@@ -75,11 +75,14 @@ def _in_place(
 ) -> list[Array]:
     """Evaluates the stages on `leaves` if the predicate holds, each as a loop of one iteration.
 
+    If the predicate does not hold, `else_branch` is evaluated instead.
+
     XLA often copies the operands of a conditional, also in the branch that returns them unchanged, but
     it updates the carry of a loop in place. The conditional keeps XLA from hoisting work out of the
     loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
     """
 
+    # `constants` holds those of each stage, and last those of the else branch.
     def run_else_branch(constants: _Constants, leaves: list[Array]) -> list[Array]:
         return eval_jaxpr(else_branch.jaxpr, constants[-1], *leaves)
 
@@ -89,7 +92,8 @@ def _in_place(
         def run(leaves: list[Array]) -> list[Array]:
             is_running = jnp.zeros_like(is_needed)
             for stage, stage_constants in zip(stages, constants[:-1], strict=True):
-                # Depending on the previous loop's flag keeps XLA from overlapping the two loops.
+                # `is_running` is always False, since each loop clears its flag. But depending on the
+                # previous loop's result keeps XLA from overlapping the two loops.
                 flag = is_needed & ~is_running
                 is_running, leaves = _loop_once(flag, is_due, stage, stage_constants, leaves)
             if else_branch.jaxpr.outvars == else_branch.jaxpr.invars:  # it changes nothing
@@ -174,7 +178,7 @@ def for_first(
 
     if axis.is_on_cpu():
         return skipping(change, count, items, leaves)
-    traced = jax.make_jaxpr(change)(leaves, items[0])
+    traced = jax.make_jaxpr(change)(leaves, items[0])  # any item gives the type
 
     def run(
         loop: Callable[..., list[Array]],
@@ -183,12 +187,13 @@ def for_first(
         leaves: list[Array],
     ) -> list[Array]:
         def traced_change(leaves: list[Array], item: Array) -> list[Array]:
+            # `constants` has an entry for each jaxpr, and `traced` is the only one.
             return eval_jaxpr(traced.jaxpr, constants[0], *leaves, item)
 
         count, items = control
         return loop(traced_change, count, items, leaves)
 
-    # A loop of traced length has no reverse-mode derivative.
+    # The derivative is that of `skipping`, since a loop of traced length has none in reverse mode.
     plain = functools.partial(run, skipping)
     fast = functools.partial(run, stopping)
     return _with_derivative_of(plain, fast, (count, items), [traced], leaves)
@@ -217,12 +222,14 @@ def _with_derivative_of(
     function = jax.custom_jvp(fast)
 
     def derivative(primals: PyTree, tangents: PyTree) -> PyTree:
+        # The arguments are `(control, constants, leaves)`, and only the last two are differentiated.
         plain_with_control = functools.partial(plain, primals[0])
         return jax.jvp(plain_with_control, primals[1:], tangents[1:])
 
     @function.defjvp
     def function_jvp(*arguments: Any) -> Any:
-        # JAX may call this after leaving the `vmap` that bound the worker axis.
+        # JAX may call this after leaving the `vmap` that bound the worker axis. So the derivative is
+        # traced with the named axes bound again.
         rule, shapes = jax.make_jaxpr(derivative, axis_env=axes, return_shape=True)(*arguments)
         results = eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
@@ -248,7 +255,8 @@ def cond(predicate: Array, change: Callable[[Any], Any], tree: PyTree) -> PyTree
 def in_any_run(predicate: Array) -> Array:
     """Returns the predicate, or under a `jax.vmap` over runs whether it holds in any of them.
 
-    As the condition of a loop, it spares JAX a pass over the whole carry in every iteration.
+    If a loop's condition differs between runs, JAX selects between the old and the new carry in every
+    iteration. This condition avoids that pass, but the body must change nothing in a run that is done.
     """
     holds_in_any, _ = _over_runs(predicate)
     return holds_in_any
@@ -278,7 +286,8 @@ def _over_runs_vmap(
 def switch(index: Array, branches: Sequence[Callable[[PyTree], PyTree]], tree: PyTree) -> PyTree:
     """Returns `branches[index](tree)`, as `lax.switch` does, but has no derivative.
 
-    Under a `jax.vmap` over runs, a branch is executed only if some run needs it.
+    Under a `jax.vmap` over runs, a branch is executed only if some run needs it. Each branch must
+    return the shapes and dtypes of `tree`.
     """
 
     def chosen(index: Array, tree: PyTree) -> PyTree:

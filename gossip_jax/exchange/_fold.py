@@ -2,6 +2,8 @@
 
 A *part* is a set of leaves that are sent together. To *fold in* a received leaf is to combine it with
 that leaf's accumulator, its *total*. A *coded* leaf is sent in `wire_bits` bits per entry.
+A *route* is a permutation of the workers. `round.num_routes` is a static range: the numbers of routes
+that may be in use, which include 0 if the round may be silent.
 
 A plan says which arrays travel together, which are coded, and in what order. It is a static value, and
 depends only on the arrays' types, on what is known of the round at compile time, and on the platform.
@@ -86,7 +88,8 @@ def fold_received(
 ) -> PyTree:
     """Sends `tree` along the routes in use, and folds what arrives into the accumulator `into`.
 
-    `exchange.receive` documents the arguments that the two functions share.
+    `exchange.receive` documents the arguments that the two functions share, among them
+    `combine(total, mine, theirs, route) -> total`.
 
     With `weight_on`, which maps a route to this worker's weight on it, `combine` gets that weight in
     place of the route. `combine` must then be elementwise, since it may get a bucket of joined leaves,
@@ -95,6 +98,8 @@ def fold_received(
     if round.num_workers == 1 or round.is_silent:
         return into
     run_axes = axes_of_runs(round, axis_name)
+    # Other runs on the mesh may have other rounds. A silent run then must not skip the exchange,
+    # because all devices of a mesh enter a `ppermute` together.
     may_be_silent = 0 in round.num_routes and not run_axes
     active_round = round
     if may_be_silent:  # inside the conditional below, at least one route is in use
@@ -176,6 +181,8 @@ def plan_exchange(
     crosses_devices = workers.devices is not None
     uses_all_routes = min(round.num_routes) == round.graph.num_routes
     part_bytes = _buckets.part_bytes(leaves, _buckets.MAX_BYTES if uses_gloo() else 0)
+    # Unless all routes are in use, transfers are in conditionals. Several parts are then safe only if
+    # those run in order.
     if crosses_devices and (uses_all_routes or _keeps_conditionals_in_order()):
         indices_by_part = _buckets.parts(leaves, part_bytes)
     else:
@@ -188,7 +195,8 @@ def plan_exchange(
 
     def kind_of_message(leaf: Array) -> Hashable | None:
         """Leaves of equal kind are joined into one message. A leaf of kind None travels alone."""
-        if not (crosses_devices or is_coded(leaf)):  # a look-up needs no copy
+        # Within a device the source's leaf is looked up in place, so joining would only add a copy.
+        if not (crosses_devices or is_coded(leaf)):
             return None
         max_bytes = _buckets.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
         kind = _buckets.kind_of(leaf, max_bytes)
@@ -223,6 +231,7 @@ def plan_exchange(
         route_loop = "single"
     else:  # a look-up within a device stays in a loop: fused with the update, it would copy parameters
         route_loop = "in_use"
+    # A device is idle on a route if it holds a single worker, and that worker receives nothing there.
     has_idle_devices = not round.graph.receives.all() and not workers.replicas
     return ExchangePlan(
         parts=[plan_part(indices) for indices in indices_by_part],
@@ -230,7 +239,8 @@ def plan_exchange(
         # On a GPU each loop waits for the host, so all parts share one loop.
         loops_once=len(indices_by_part) > 1 and not uses_all_routes,
         checks_vma=bool(axis.varying_over(leaves)),
-        # Under FSDP the skipped work has collectives, and on a GPU a conditional waits for the host.
+        # Idle devices skip only without FSDP, under which the coding has collectives, and only on CPU,
+        # since on a GPU a conditional waits for the host.
         skips_idle=has_idle_devices and not inner_axes() and axis.is_on_cpu(),
     )
 

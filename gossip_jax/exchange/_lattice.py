@@ -1,6 +1,6 @@
 """Estimates the difference of two replicas from a few bits per entry, without keeping any state.
 
-Replicas differ by much less than their size, so each side sends only the low bits of its quantised
+Replicas differ by much less than their norm, so each side sends only the low bits of its quantised
 values, as in Moniqua (Lu and De Sa, 2020, https://arxiv.org/abs/2002.11787). The range need not be
 known in advance: after a random rotation the difference is about normal, so a few entries show its
 size. Both sides run these pure functions on each leaf, with the same `Noise`:
@@ -149,6 +149,7 @@ def _unpack(codes: Codes, bits: int) -> Int32[Array, "B BLOCK"]:
     """Inverts the packing in `encode`, and returns the low bits of each entry."""
     fields = []
     for shift, width in _fields(bits):
+        # The narrower fields come first, and take `shift` bits of each entry.
         part = codes[:, None, shift * BLOCK // 8 : (shift + width) * BLOCK // 8].astype(jnp.int32)
         offsets = np.arange(0, 8, width, dtype=np.int32)[None, :, None]
         fields.append(((part >> offsets) & (2**width - 1)).reshape(-1, BLOCK) << shift)
@@ -254,7 +255,7 @@ class Coder:
         return lax.cond(is_paired, traced_once, zeros)
 
     def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
-        """Sends small messages, joined by dtype, and returns the messages of this worker's source."""
+        """Sends messages, joined by dtype if they cross devices, and returns those of the peer."""
         crosses_devices = self.transport.crosses_devices
         kinds = [_buckets.kind_of(message) if crosses_devices else None for message in messages]
         buckets = _buckets.Buckets.vectors(messages, kinds)

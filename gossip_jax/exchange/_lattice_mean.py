@@ -50,13 +50,14 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
 
     def sum_over_workers(array: Array) -> Array:
         device_sum = axis.stack_replicas(array, workers).sum(0, array.dtype)
-        return lax.psum(device_sum, workers.devices or ())
+        return lax.psum(device_sum, workers.devices or ())  # on one device, a sum over no axes
 
     padded = [jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)) for leaf in leaves]
     values = jnp.concatenate(padded).reshape(-1, BLOCK)
     blocks = _lattice.rotate(values, noise)
 
-    # All workers use the step of the one that is farthest from the mean.
+    # All workers use the step of the one that is farthest from the mean. It is scaled by W, because the
+    # sum differs from W times a replica by W times that replica's distance from the mean.
     probes = _lattice.probe(blocks, noise)
     mean_probes = sum_over_workers(weight * probes) / num_workers
     step = _lattice.step_size(probes, mean_probes, _BITS) * (_MARGIN * num_workers)
@@ -72,6 +73,7 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     levels = expected + _lattice.wrapped(low_bits.astype(jnp.int32) - expected, _BITS)
 
     mean = _lattice.unrotate(levels.astype(jnp.float32) * (step / num_workers), noise, values.shape)
+    # A block has a step of 0 if it is equal on all workers.
     mean = jnp.where(step == 0, _finite.without_masks(values), mean)
 
     # The estimate is accurate if each leaf's squared error, summed over its blocks, is within bounds.

@@ -68,7 +68,7 @@ def add_terms(
             return _add_in_order(totals, stacks, contacts, term)
         return _add_without_collisions(totals, stacks, contacts, term, max_degree)
 
-    # A while loop has no reverse-mode derivative.
+    # The derivative is that of `all_at_once`, since a while loop has none in reverse mode.
     in_chunks.defjvp(functools.partial(jax.jvp, all_at_once))
     return in_chunks(totals, stacks, contacts)
 
@@ -118,7 +118,8 @@ def _add_without_collisions(
     hub_degree = max(_MIN_HUB_DEGREE, chunk_size // 2)
     ranks = jnp.arange(len(contacts.route), dtype=jnp.int32) - receiver_starts[contacts.receiver]
     is_pending = (contacts.weight != 0) & (ranks >= _FUSED_RANKS)
-    # Sort the pending contacts into segments: first one for each rank, and then one for each hub.
+    # Sort the pending contacts into segments: first one for each rank, and then one for each hub. The
+    # ranks of other receivers are below `hub_degree`, so the hubs' segments are numbered from there.
     is_to_hub = degree[contacts.receiver] > hub_degree
     segment = jnp.where(is_to_hub, hub_degree + contacts.receiver, ranks)
     segment = jnp.where(is_pending, segment, _LAST)
@@ -136,7 +137,7 @@ def _add_without_collisions(
 def _by_receiver(contacts: Contacts) -> Contacts:
     """Sorts the contacts by receiver and then by route. The edges of weight 0 come last."""
     receiver = jnp.where(contacts.weight != 0, contacts.receiver, _LAST)
-    _, *fields = lax.sort((receiver, *contacts), num_keys=2)
+    _, *fields = lax.sort((receiver, *contacts), num_keys=2)  # the route is the first field
     return Contacts(*fields)
 
 
@@ -161,10 +162,10 @@ def _for_chunks(
     stop: Array,
     chunk_size: int,
 ) -> list[Array]:
-    """Calls `add` for the edges from `start` to before `stop`, in chunks of `chunk_size` edges.
+    """Applies `totals = add(totals, contacts=chunk)` for the edges from `start` to before `stop`.
 
     `segment` labels the edges, in ascending order. A chunk holds the edges of only one segment, and is
-    filled up with edges of weight 0.
+    filled up to `chunk_size` with edges of weight 0.
     """
     stop = stop.astype(jnp.int32)
 
@@ -195,7 +196,7 @@ def _add_chunk(
         mine = _rows(stack, contacts.receiver)
         theirs = _rows(stack, contacts.source)
         terms = jax.vmap(term)(mine, theirs, contacts.weight).astype(total.dtype)
-        if receivers == "equal":
+        if receivers == "equal":  # the first edge is a contact, so `rows[:1]` is the one receiver
             return total.at[rows[:1]].add(terms.sum(axis=0, keepdims=True), mode="drop")
         return total.at[rows].add(terms, mode="drop", unique_indices=receivers == "distinct")
 

@@ -147,14 +147,16 @@ class Transport:
         self.graph = graph
         self.workers = workers
         self.crosses_devices = workers.devices is not None
-        # Under `jax.shard_map` with check_vma=True, JAX cannot sum over groups of devices.
+        # Over gloo, two devices swap by a sum over their pair (see `_permute`). But under
+        # `jax.shard_map` with check_vma=True, JAX cannot sum over groups of devices.
         self._swaps_by_sum = self.crosses_devices and uses_gloo() and not checks_vma
 
     def swap(self, messages: list[Array], route: ArrayLike) -> Read:
         """Sends messages along a route, rounded to the wire dtype."""
         dtype = self.wire_dtype
         theirs = self.receive([wire.round_to(message, dtype) for message in messages], route)
-        # Round again in the pass that combines: keeping the sent copy would take more memory.
+        # Round again in the pass that combines: keeping the sent copy would take more memory. The
+        # barrier keeps XLA from merging the two roundings.
         mine = messages if dtype is None else lax.optimization_barrier(messages)
         return lambda: ([wire.round_to(message, dtype) for message in mine], theirs)
 
@@ -206,7 +208,11 @@ class Transport:
         def send(
             messages: list[Array], index: Array, choose: Callable[..., list[Array]]
         ) -> list[Array]:
-            """Applies permutation number `index`. If that is traced, the switch `choose` selects it."""
+            """Applies permutation number `index`.
+
+            Unless the route and the hop are static, the switch `choose(index, branches, messages)`
+            selects it at run time.
+            """
             if isinstance(route, int) and isinstance(hop, int):
                 return permutes[plan.hops[route, hop]](messages)
             return choose(index, permutes, messages)

@@ -77,15 +77,19 @@ class WeightedSum:
     def _method_within_device(
         self, tree: PyTree, totals: PyTree, round: Round, workers: Axis
     ) -> Callable[..., PyTree] | None:
-        """Returns the method that adds the edges within a device, or None to leave them to `_fold`."""
+        """Returns the method that adds the edges within a device, or None to leave them to `_fold`.
+
+        The method is `(totals, tree, round) -> totals`.
+        """
         leaves = jax.tree.leaves((tree, totals))
         if workers.num_replicas == 1 or not leaves or self.wire_bits is not None:
             return None
         is_sharded = bool(inner_axes()) or any(any(spec_of(leaf)) for leaf in leaves)
-        if is_sharded or axes_of_runs(round, self.axis_name):
+        if is_sharded or axes_of_runs(round, self.axis_name):  # other runs may use other routes
             return None
         if workers.num_devices == 1 and _product.is_dense(round):
             return self._by_product
+        # Either the graph has no edges, or the round names whole routes, on which most workers receive.
         if not round.graph.receives.any() or (round.peer is None and round.graph.has_full_routes):
             return None
         return self._by_contacts

@@ -74,7 +74,8 @@ class Encoder:
       tokenizer: the model's tokenizer.
       template: renders chats.
       context: the number of input tokens. An example may have one more, which is only predicted.
-      counts_all: whether all tokens count, and not only the answers.
+      counts_all: whether all tokens count, and not only the answers. Answers with the weight 0 still do
+        not count, unless `is_literal`.
       is_literal: whether chats are rendered as they stand, without rewriting them for the template.
         Runs that began with `Reader.UNREPAIRED` or an earlier reader need this to resume.
     """
@@ -103,7 +104,7 @@ class Encoder:
         for batch in itertools.batched(rendered, _BATCH, strict=False):
             encoded = self.tokenizer.encode_all([text for _, text, _ in batch])
             for (record, text, lost), tokens in zip(batch, encoded, strict=True):
-                if isinstance(record, Completion):
+                if isinstance(record, Completion):  # no template adds its start and end tokens
                     tokens = self.tokenizer.started(tokens) + self.tokenizer.ending(text, tokens)
                 if len(tokens) > tally.longest:
                     tally.longest = len(tokens)
@@ -181,7 +182,7 @@ class Encoder:
         if not indices:
             return
         header = self._header(chat._replace(messages=chat.messages[: indices[0]]))
-        end = 0
+        end = 0  # where the previous answer ends, and the search for the next generation prompt starts
         marker = _MARKER
         while marker in text:
             marker += "9"
@@ -197,16 +198,18 @@ class Encoder:
                 before, after = self._text_around(chat, index, marker)
             except ValueError:  # a strict template takes no answer in place of a tool call
                 before, _ = self._text_around(_answered_at_once(chat, index), index, marker)
-                after = None
+                after = None  # `_after_call` finds the end of this turn instead
             start = common_length(before, text)
             if skips_answers and index > 0 and not self.is_literal:
                 # The search below must not find the generation prompt of a skipped answer.
                 end = max(end, self._start_of_turn(chat, index - 1, marker, text[:start]))
-            # The model also writes what follows the generation prompt, such as an empty <think> block.
+            # The answer starts right after the generation prompt, because the model also writes what
+            # lies between that and the content, such as an empty <think> block.
             if header:
                 header_start = text.rfind(header, end, start)
                 if header_start >= 0:
                     start = header_start + len(header)
+            # `rest` is the text after the answer's end of turn.
             if after is None:
                 rest = self._after_call(chat, index, marker, closing, text[start:])
             else:
@@ -304,7 +307,7 @@ def checked(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
         occurrences = (compact_text.count(_without_spaces(form)) for form in _forms(piece))
         if all(count < required_counts[piece] for count in occurrences):
             lost.append(part)
-    # A template that prints its arguments gives Python's notation, which is not the record's JSON.
+    # A call also counts as lost if the template prints its arguments in Python's notation, not as JSON.
     for turn in chat.messages:
         for function in _functions(turn):
             arguments = function.get("arguments")
@@ -315,6 +318,8 @@ def checked(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
 
 def repaired(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
     """Tries equivalent forms of a chat, and returns the rendering that loses the fewest pieces.
+
+    Each of `_REWRITES` is applied to the best form so far, and stays only if fewer pieces are lost.
 
     Raises:
       ValueError: `render` refuses every form.

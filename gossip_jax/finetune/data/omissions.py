@@ -1,7 +1,8 @@
 """Refuses data of which a passage or a turn would be left out, unless `--drop` names that part.
 
 A *part* is lost in one of two ways: the chat template leaves it out, as it may with reasoning or system
-turns, or it is a field of the records that is not trained on.
+turns, or it is a field of the records that is not trained on. Such a field is refused only if it holds
+a *passage*, which is more text than metadata such as a label or a title.
 """
 
 import re
@@ -21,7 +22,10 @@ _REMEDIES = {
 
 
 def require_named(texts: Texts, drop: str) -> None:
-    """Raises ValueError if the data loses a part that is not in `drop`, the value of `--drop`."""
+    """Raises ValueError if the data loses a part that is not in `drop`, the value of `--drop`.
+
+    `drop` is a list of names with commas between them, or "all", which allows every loss.
+    """
     droppable = [name.strip() for name in drop.split(",") if name.strip()]
     problems: dict[str, str] = {}
     for text in reversed((texts.train, *texts.held_out)):  # the training data's message wins

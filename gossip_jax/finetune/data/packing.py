@@ -68,8 +68,8 @@ def _best_fit(examples: list[Example], length: int) -> Iterator[np.ndarray]:
     spaces: list[tuple[int, int]] = []  # (free tokens, index of the sequence), ascending
     for example in sorted(examples, key=lambda example: -len(example.tokens)):
         num_tokens = len(example.tokens)
-        place = bisect.bisect_left(spaces, (num_tokens, 0))
-        if place == len(spaces):
+        place = bisect.bisect_left(spaces, (num_tokens, 0))  # the first with enough free tokens
+        if place == len(spaces):  # none has room, so a new sequence begins
             spaces.append((length, len(sequences)))
             sequences.append([])
         free_tokens, index = spaces.pop(place)
@@ -103,7 +103,11 @@ def pack_with_held_out(
     held_out: list[tuple[int, int, Example]] = []
 
     def for_training() -> Iterator[Example]:
-        """Moves one example of each batch to `held_out`, and yields the others."""
+        """Moves one example of each batch to `held_out`, and yields the others.
+
+        A batch is ten consecutive examples. A shorter last batch gives none, unless the data is short.
+        Once `held_out` has more tokens than both sets take, the examples of lowest rank leave it again.
+        """
         batches = (list(batch) for batch in itertools.batched(examples, _ONE_IN, strict=False))
         first_batches = list(itertools.islice(batches, least))
         first_examples = list(itertools.chain.from_iterable(first_batches))

@@ -4,7 +4,8 @@ Training batches are a pure function of the step, so that a checkpoint needs no 
 
 A *text* is any tokenised data. It is either *plain* text, which is cut into sequences anywhere, or
 examples (chats or completions), which are *packed* whole into sequences. The *context* is the number of
-tokens that are predicted in a sequence, so a sequence has context + 1 tokens.
+tokens that are predicted in a sequence, so a sequence has context + 1 tokens. A `Source` names a file
+or folder, and says how to read it.
 """
 
 import contextlib
@@ -61,7 +62,9 @@ def read(
 ) -> Texts:
     """Tokenises the training data, and `eval_file` or else the data's own held-out splits.
 
-    One of those splits that is too short to evaluate on is left out, unless `keeps_short`.
+    One of those splits that is too short to evaluate on is left out, unless `keeps_short`. If there is
+    no held-out data, `hold_out` says how many examples are held out of the training data. A source with
+    `is_literal`, as in runs of early releases, holds out none here.
 
     Raises:
       ValueError: the data is invalid, or the held-out data is the training data or of another kind.
@@ -149,7 +152,8 @@ def require_fit(texts: Texts, context: int, context_name: str) -> None:
 def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.WHOLE) -> Dataset:
     """Returns the dataset. Its examples are int32 [context + 1] for plain text, and else `Packed`.
 
-    Without held-out data, at most a tenth of the training data is held out, from all over it.
+    Without held-out data, a part of the training data is held out, from all over it. That is at most a
+    tenth, unless the data is so short that validation and test need more.
 
     Args:
       texts: the data.
@@ -182,6 +186,7 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
         if tokens.is_packed:
             flat = numbers.ravel()
             total = tokens.num_sequences(context)
+            # The seed and the pass are always 0.
             numbers = shuffle(flat, total, 0, np.zeros_like(flat)).reshape(numbers.shape)
         return tokens.sequences(numbers, context)
 
@@ -216,10 +221,11 @@ def _divided(
       A function that reads training sequences by number, how many of those there are, and the
       validation and the test set.
     """
-    least = 1 if may_share else 2
+    least = 1 if may_share else 2  # the fewest held-out sequences
     tokens = text.tokens
     num_sequences = _count(text, context, 1 + least, "one batch and held-out sequences")
-    if tokens.is_packed:  # the held-out sequences are stored last
+    if tokens.is_packed:
+        # The validation and then the test sequences are stored last. `tokens.held_out` counts them.
         held_out = np.arange(num_sequences - sum(tokens.held_out), num_sequences)
         halves = np.split(held_out, tokens.held_out[:1])
     else:  # the held-out sequences are evenly spaced, and each set takes up to a twentieth of the text
@@ -232,6 +238,7 @@ def _divided(
         num_skipped = np.searchsorted(trained_before, numbers, "right")
         return tokens.sequences(numbers + num_skipped, context)
 
+    # If only one sequence is held out, one half is empty, and both sets take that sequence.
     sets = [tokens.sequences(half if half.size else held_out, context) for half in halves]
     return sequences, num_sequences - len(held_out), sets
 
@@ -266,7 +273,13 @@ def _evaluation_sets(texts: Sequence[Text], context: int, most: int, may_share: 
 
 
 def _without_shared_files(train: Source, held_out: Source) -> tuple[Source, Source]:
-    """Returns both sources. If one lies in the other's folder, the outer one leaves out its files."""
+    """Returns both sources. If one lies in the other's folder, the outer one leaves out its files.
+
+    Both stay as they are for a run that began with `Reader.JSON_OR_TEXT`.
+
+    Raises:
+      ValueError: both are the same file or folder.
+    """
     if train.is_json_or_text:
         return train, held_out
     with errors_named():
