@@ -320,10 +320,8 @@ class Peer:
                     self._changed.wait()
                 if exchange.phase is Phase.RECEIVED:
                     return exchange
-                if exchange.reason not in (
-                    Reason.BUSY,
-                    Reason.AWAY,
-                ):  # after these two it is asked again
+                # A donor that was only busy or away is asked again.
+                if exchange.reason not in (Reason.BUSY, Reason.AWAY):
                     failure_by_donor[donor] = exchange.reason
                     deadline = time.monotonic() + self._timeout
             self._changed.wait(_RETRY_SECONDS)
