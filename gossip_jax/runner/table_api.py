@@ -162,7 +162,13 @@ def train_table(
     is_call: bool = False,
     callback: Callable[..., object] | None = None,
 ) -> tuple[Results, Outlook]:
-    """Trains and shows a table, for `table` and the command. It raises what `command.train` raises."""
+    """Trains and shows a table, for `table` and the command. It raises what `command.train` raises.
+
+    `is_call` says whether the caller is `table`, and `callback` is that function's argument.
+
+    Returns:
+      The table's finished runs, and what is left or has failed.
+    """
     options.check()
     planned_tables: list[Table] = []
 
@@ -263,6 +269,7 @@ def _read_table(table: TableSource, task: Task | str | None) -> TableFile:
         name = file.name
         directory = file.directory
         if isinstance(task, str) and task.rpartition(":")[0].endswith(".py"):
+            # As a setting of the table, a relative path would start at the table's file.
             task = os.path.abspath(os.path.expanduser(task))
     shared = content.get("settings", {})
     if isinstance(shared, Config):
@@ -295,6 +302,7 @@ def _for_other_task(content: dict[str, Any], task_name: str) -> dict[str, Any]:
         adapted["title"] = f"{adapted['title']} (with the task {task_name})"
     rows = adapted.get("rows")
     if isinstance(rows, Mapping):
+        # `_Converter` leaves out a key whose value is None.
         adapted["rows"] = {
             label: {**row, "published": None} if isinstance(row, Mapping) else row
             for label, row in rows.items()
@@ -353,7 +361,11 @@ class _Converter:
         return converted
 
     def _value(self, name: str, value: object, label: str) -> object:
-        """Converts the value of one key of a row or of the shared settings."""
+        """Converts the value of the key `name`: a setting, "expand", "published" or "baseline".
+
+        A list or tuple for a setting that takes objects, such as `protocol`, holds alternatives.
+        The exception is a graph that is given as a list of edges.
+        """
         if isinstance(value, user_objects.Given):
             value = value.value
         if isinstance(value, list | tuple) and any(item is None for item in value):
@@ -374,6 +386,7 @@ class _Converter:
             return self._object(name, value, label)
         type_name = type(value).__name__
         if name in DEFAULTS:
+            # This wraps a user's object in a `Given`, and makes a path a string.
             value = values.as_declared(name, str, value)
             if isinstance(value, user_objects.Given):
                 return self._object(name, value.value, label)
@@ -416,7 +429,8 @@ class _Converter:
     def _object(self, setting: str, value: object, label: str) -> user_objects.Given:
         """Gives an object a name that no other object of this setting has.
 
-        Runs with equal settings are the same run, so the row's label is appended to a taken name.
+        Only the name is stored, so the runs of two objects with one name would count as the same run.
+        The row's label is therefore appended to a name that is taken.
         """
         if (setting, id(value)) in self._by_id:
             return self._by_id[setting, id(value)]

@@ -57,7 +57,10 @@ class Length(NamedTuple):
 
     @classmethod
     def of(cls, settings: Resolved | Mapping[str, Any]) -> Length:
-        """Returns the length in a config, or in the settings of a record."""
+        """Returns the length in a config, or in the settings of a record.
+
+        Only one unit is set: `total_examples` if that is given, else `steps`, else `epochs`.
+        """
         steps = settings["steps"]
         train_examples = settings["train_examples"]
         total_examples = settings["total_examples"]
@@ -208,7 +211,7 @@ class Row:
         if train_examples is None:
             train_examples = config.data.train_examples
         elif validation_examples is not None and train_examples != config.data.train_examples:
-            # Validation should not take longer than training on so few examples.
+            # Validation should not take longer than training, so it gets at most a fifth as many.
             validation_examples = min(validation_examples, max(train_examples // 5, 1))
         is_on_nan_supported = config.spec.tolerates_dropout or on_nan in ("stop", "continue")
         shortened = config.replace(
@@ -245,7 +248,9 @@ class Row:
     def tuned_values(self, choice: Choice) -> dict[str, Any]:
         """Returns the values of a choice by name.
 
-        An argument has its short name, as "b2" for "optimizer_args.b2", unless that is ambiguous.
+        An argument has its parsed value and its short name, as "b2" for "optimizer_args.b2". It keeps
+        its full name if the short one is ambiguous, or is "learning_rate", which reports take for the
+        setting.
         """
         short_names = [name.rpartition(".")[2] for name, _ in self.grid]
         values: dict[str, Any] = {}
@@ -256,9 +261,10 @@ class Row:
         return values
 
     def is_meant(self, name: str | None, by: Row) -> bool:
-        """Returns whether `name` refers to this row when the row `by` uses it.
+        """Returns whether `name`, as the `baseline` or `init_from` of the row `by`, means this row.
 
-        A label always does. An origin or a method does if `by` has all of this row's expanded values.
+        This row's label or short label always does. Its origin or method may stand for several rows,
+        and means this one if `by` has all of this row's expanded values.
         """
         if name in (self.label, self.short_label):
             return True
@@ -286,7 +292,8 @@ class Row:
         if config.spec.has("alpha"):
             parts.append(f"alpha{_value_in_name('alpha', config['alpha'])}")
         for setting in sorted(set(self.own_settings) - {*_IN_EVERY_NAME, *Length._fields}):
-            # --on-nan does not rename a run: its record says what was done.
+            # The name has the table's `on_nan`, so that the flag --on-nan does not rename a run. The
+            # run's record says what was done.
             value = self.config[setting] if setting == "on_nan" else config[setting]
             parts.append(setting + _value_in_name(setting, value))
         if self.suffix:
@@ -351,7 +358,7 @@ class Table:
         return None
 
     def parent_of(self, row: Row) -> Row | None:
-        """Returns the parent row that a row's `init_from` names, or None if it names none.
+        """Returns the parent row that a row's `init_from` names; None if that is empty or has paths.
 
         An expanded parent is taken at the row's values.
 
@@ -380,7 +387,7 @@ class Table:
     def with_parents(self, rows: Iterable[Row]) -> tuple[Row, ...]:
         """Returns some rows with all their ancestors by `parent_of`, in the table's order."""
         labels = {row.label for row in rows}
-        for row in reversed(self.rows):
+        for row in reversed(self.rows):  # A parent precedes its branches, so one pass finds all.
             if row.label in labels:
                 parent = self.parent_of(row)
                 if parent is not None:
@@ -388,7 +395,9 @@ class Table:
         return tuple(row for row in self.rows if row.label in labels)
 
     def validation_scores(self, row: Row, records: Iterable[Record]) -> dict[Choice, float]:
-        """Returns the last validation score of each choice that has a record; NaN if it diverged.
+        """Returns the last validation score of each choice that has a record.
+
+        A run that diverged gets NaN. Any other run without a finite score gets the worst possible one.
 
         Raises:
           ValueError: a record lacks the score that the table is `chosen_by`.

@@ -123,7 +123,7 @@ def save_copy(table: Table, results: Path) -> None:
 def _stored_copy(table: Table, results: Path) -> TableFile | None:
     try:
         return TableFile.read(copy_path(table, results), _MAX_COPY_BYTES)
-    except ValueError:  # there is no copy
+    except ValueError:  # there is no readable copy
         return None
 
 
@@ -132,6 +132,7 @@ def stored_versions(table: Table, results: Path) -> dict[str, str]:
     copy = _stored_copy(table, results)
     if copy is None:
         return {}
+    # `save_copy` does not list a row that is not expanded and has the empty version.
     return dict.fromkeys(copy.given["rows"], "") | copy.versions
 
 
@@ -178,12 +179,13 @@ class TableFile:
         self.name = name
         self._text = text
         self.directory = directory
-        self._where = f"table {where or name}"
+        self._where = f"table {where or name}"  # the prefix of error messages
         self._file = where or ""
         with prefixed(self._where):
             content = _loads(text) if content is None else dict(content)
             self._is_copy = _RESOLVED in content
             resolved = _section(content.pop(_RESOLVED, {}), _RESOLVED)
+            # A copy describes the user's tasks and protocols, by the full labels of `_rows`.
             self._infos = {key: _section(resolved.pop(key, {}), key) for key in ("tasks", "protocols")}
             versions = _section(resolved.pop("versions", {}), "versions")
             self.versions = {label: str(version) for label, version in versions.items()}
@@ -192,6 +194,7 @@ class TableFile:
             if not (isinstance(seeds, list) and all(type(seed) is int for seed in seeds)):
                 raise ValueError(f"seeds must be a list of whole numbers; got {seeds!r}")
             self.seeds: tuple[int, ...] = tuple(seeds)
+            # In a copy, what is left of `resolved` is the result of `_implied` for the original file.
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
@@ -208,13 +211,17 @@ class TableFile:
 
     @property
     def given(self) -> dict[str, Any]:
-        """The keys of the table, with the rows that it takes from another."""
+        """The table's content, with any borrowed rows, but without a default title or group."""
         implied = self._implied.keys() - {"rows"}
         return {key: value for key, value in self._content.items() if key not in implied}
 
     @property
     def max_workers(self) -> int:
-        """The most workers of any row. CPU devices must be made before a task's code uses JAX."""
+        """The most workers of any row.
+
+        This reads the rows without validating them. Validation imports their tasks, and the CPU devices
+        must be made before a task's code uses JAX.
+        """
         shared_workers = self._content.get("settings", {}).get("workers", DEFAULTS["workers"])
         most_workers = 1
         for origin, entries in self._expanded:
@@ -275,18 +282,27 @@ class TableFile:
         return table
 
     def _expanded_settings(self) -> dict[str, Any]:
-        """Returns the settings that the table's `expand` varies, each with the list that varies it."""
+        """Returns the settings that the table's `expand` varies, each with the list that varies it.
+
+        A key of `expand` is a setting, or names a list of tables whose keys are the settings. Settings
+        that hold arguments, such as `task_args`, are left out.
+        """
         settings: dict[str, Any] = {}
         for key, items in self._content.get("expand", {}).items():
             is_setting = key.partition(".")[0] in DEFAULTS
-            names = [key] if is_setting else items[0]  # Coupled entries all have the same keys.
+            names = [key] if is_setting else items[0]  # The tables of a list all have the same keys.
             for name in names:
                 if name not in ARGUMENTS:
                     settings[name] = items
         return settings
 
     def _file_argument(self, is_being_run: bool) -> str:
-        """Returns `Table.file`. A path is relative to the working directory, if it lies below that."""
+        """Returns `Table.file`, the argument with which `gossip-jax table` runs this table.
+
+        A table that is being run has the name or path that the user gave, relative to the working
+        directory if it lies below that. A copy that is only read has the argument that it records, or
+        else a guess from its name.
+        """
         if not is_being_run:
             name = _THESIS + self.name
             is_installed = self._content.get("thesis") and name in installed()
@@ -371,7 +387,14 @@ class TableFile:
         return {full_label: rows_by_label[label] for full_label, label in label_by_full_label.items()}
 
     def _place(self, label: str, settings: dict[str, Any], import_tasks: bool) -> dict[str, Any]:
-        """Returns the settings that locate a row's code, and those by which a copy describes it."""
+        """Returns a row's `task_dir`, and its `task_info` and `protocol_info` if a copy has them.
+
+        Those two describe the user's code, so that a report need not import it. `label` is the row's
+        full label.
+
+        Raises:
+          ValueError: the row needs code that can neither be imported nor be replaced by a description.
+        """
         if import_tasks and self._is_copy and _has_objects(settings):
             raise ValueError("it has objects from Python, so only that program can run it")
         place: dict[str, Any] = {"task_dir": self.directory}
@@ -436,6 +459,7 @@ def _loads(text: str) -> dict[str, Any]:
         raise ValueError("values are nested too deeply") from None
     except ValueError as error:
         line_match = re.search(r"at line (\d+)", str(error))
+        # An error without a line number is at the end of the document, so the last line is taken.
         line_index = int(line_match[1]) - 1 if line_match else -1
         line = text.split("\n")[line_index][:1000]
         raise ValueError(f"not TOML: {error}{_syntax_hint(line)}") from error

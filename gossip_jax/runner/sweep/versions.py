@@ -65,11 +65,15 @@ class Matcher:
         self.datasets: Datasets = {}
         self.warnings: list[str] = []
         self._options = options
-        self._absent_datasets: set[object] = set()
+        self._absent_datasets: set[object] = set()  # the `data_key`s whose data is not on this machine
+        # By `data_key`, a function that loads the task's frozen parameters once and then holds them.
         self._frozen: dict[object, Callable[[], PyTree]] = {}
 
     def matched(self, table: Table, labels: Collection[str] | None = None) -> Table:
         """Returns the table with each row's version and earlier defaults.
+
+        `labels` are the rows that the command is to train; None means all. Only those get a first
+        version, or the earlier defaults that their stored runs of the wanted length keep.
 
         Raises:
           ValueError: a record is damaged; or a row among `labels` cannot be compared with its runs.
@@ -95,7 +99,7 @@ class Matcher:
                 row, runs_by_version, latest_versions.get(row.label), is_selected
             )
             config = self._options.config_of(row) if is_selected else row.config
-            length = Length.of(config) if is_selected else None
+            length = Length.of(config) if is_selected else None  # None matches no run
             runs = [
                 run for run in runs_by_version.get(version, ()) if Length.of(run.settings) == length
             ]
@@ -124,12 +128,17 @@ class Matcher:
         return None
 
     def _with_parent_compared(self, table: Table, row: Row, run: _StoredRun) -> _StoredRun:
-        """Returns a stored run with `has_other_parent` set, if the row now starts from elsewhere."""
+        """Returns a stored run with `has_other_parent` set, if the row now starts from elsewhere.
+
+        If `init_from` names a row of the table, the names of the parents' folders are compared. If it
+        has paths, the checkpoint that is there now is compared with the one that the run started from.
+        """
         planned_parent = self._options.parent_run(table, row, run.config["seed"])
         if planned_parent is not None:
             stored_folder = Path(run.provenance[0]["started_from"]["folder"]).parent.name
             present_folder = planned_parent.record_path(self._options.out).parent.name
-            # The flags may give both rows another length, which names other folders.
+            # Only runs of the wanted length are compared. The flags may give the parent row another
+            # length too, and the length is part of its folder's name.
             is_comparable = Length.of(run.settings) == Length.of(self._options.config_of(row))
             return run._replace(has_other_parent=is_comparable and stored_folder != present_folder)
         folders = self._options.folders_of(table, row)
@@ -143,13 +152,20 @@ class Matcher:
     def _version(
         self, row: Row, stored: Mapping[str, list[_StoredRun]], latest: str | None, is_selected: bool
     ) -> tuple[str, str]:
-        """Returns the version that a row has now, and a note if that is not simply the latest one.
+        """Returns the version that a row has now, and a note on how it differs from its latest runs.
+
+        That is the latest version if its runs fit the row, or else an earlier one whose runs do, or
+        else a new one. If no change is known but some parts cannot be compared, the latest version
+        stays. The note is empty if nothing differs.
 
         Args:
           row: the row, without a version.
           stored: the row's stored runs, by version.
           latest: the version with which the row was last run, if the table's copy records it.
           is_selected: whether the command is to train this row.
+
+        Raises:
+          ValueError: a selected row cannot be compared, and `--accept-changes` is not given.
         """
         if not stored:
             version = self._new_version(row, taken_versions=()) if is_selected else ""
@@ -211,9 +227,9 @@ class Matcher:
                 config["task_info"],
             ]
         version = digest(repr(parts))
-        while (
-            version in taken_versions
-        ):  # The row differs from that version in another choice of its grid.
+        # The digest covers only the first choice of the row's grid. So it may be that of stored runs
+        # which differ in another choice.
+        while version in taken_versions:
             version = digest(version)
         return version
 
@@ -221,13 +237,14 @@ class Matcher:
         """Returns how the row's present code and data differ from those of a stored run."""
         if run.has_other_parent:
             return Changes(("run that it starts from",))
-        if is_outdated(run.settings, run.provenance):  # also if it has no identity
+        # An identity holds the protocol's revision too, but this also covers a run that stored none.
+        if is_outdated(run.settings, run.provenance):
             return Changes(("built-in task or protocol",))
         if _has_other_info(run):
             return Changes(("task's metrics or defaults",))
         try:
             identity = self._identity(run.config)
-            if identity is None:
+            if identity is None:  # Without its published dataset, the run counts as unchanged.
                 return Changes()
             return changes.since(run.provenance, identity, range(run.config["workers"]), any_order=True)
         except (ValueError, OSError) as error:
@@ -270,7 +287,10 @@ class Matcher:
     def _stored_runs(
         self, table: Table, row: Row, folders: Mapping[str, list[tuple[str, str]]]
     ) -> dict[str, list[_StoredRun]]:
-        """Returns the runs of all lengths and choices that have the row's names, by their version."""
+        """Returns the runs of all lengths and choices that have the row's names, by their version.
+
+        `folders` is the result of `_folders_by_stem`.
+        """
         if not folders:
             return {}
         runs_by_version: dict[str, list[_StoredRun]] = {}
@@ -330,6 +350,7 @@ def _folders_by_stem(table: Table, out: Path) -> dict[str, list[tuple[str, str]]
         stem = LENGTH_IN_NAME.sub("", name)
         by_stem.setdefault(stem, []).append(("", name))
         match = _VERSIONED.fullmatch(stem)
+        # A row's `suffix` has eight hexadecimal digits too, but is part of the stem.
         if match and match[2] not in suffixes:
             by_stem.setdefault(match[1], []).append((match[2], name))
     return by_stem

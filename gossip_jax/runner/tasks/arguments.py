@@ -44,7 +44,8 @@ def takes_step(loss: Function) -> bool:
 def of_loss(loss: Function, step: Array | None) -> dict[str, Array]:
     """Returns the keyword argument `step` for a loss, if the loss takes one.
 
-    `step` is None when the loss serves as the score.
+    `step` is None when the loss serves as the score. The loss then uses its default for `step`, or gets
+    `SCORED_STEP` if it has none.
     """
     if not takes_step(loss):
         return {}

@@ -61,6 +61,7 @@ class Dataset:
 
     def selects_by(self, validation: PyTree) -> bool:
         """Returns whether these examples may select a model. A test set used in their place may not."""
+        # A validation set that the task gives itself always may, even if it is the test set.
         return self.validation is not None or validation is not self.test
 
 
@@ -74,7 +75,8 @@ class LazyExamples:
       fetch: `(indices, is_batch) -> arrays`. Unless `is_batch`, the result also has the columns that
         cannot be stacked, such as strings. The index `i + k * len(source)` means example i in the
         k-th pass over the training set.
-      require: takes the columns that the task reads, which must be stackable from then on.
+      require: `(paths) -> None`. It marks the columns at these paths as read by the task, so that from
+        then on it is an error if one cannot be stacked.
       indices: the positions of these examples in the source.
       sample: a few examples from all parts of the source, as arrays without strings.
       is_repeatable: whether two readings of the sample were equal.
@@ -140,7 +142,8 @@ def classes_of(
     """Returns a task's `labels` or `groups` of some examples, or None if it has no such function.
 
     `classify` applies that function to arrays of examples, and `indices` selects among `examples`. A
-    source is read from end to end on the first call, and the result is cached.
+    source is read from end to end on the first call, and the result is cached. All selections from a
+    source share that cache, so `examples` must then be the whole source.
     """
     if not isinstance(examples, LazyExamples):
         return classify(take(examples, indices))
@@ -278,6 +281,7 @@ def shard[T](train: T, num_workers: int) -> T:
 
 def _split_order(num_examples: int, key: Array) -> np.ndarray:
     """Returns the permutation [num_examples] whose first entries are held out for validation."""
+    # `permutations` makes one for each row of integers to fold into the key. This is one empty row.
     return permutations(key, Purpose.SPLIT, np.empty((1, 0)), num_examples)[0]
 
 

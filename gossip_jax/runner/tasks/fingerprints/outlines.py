@@ -26,8 +26,9 @@ from gossip_jax.runner.tasks.fingerprints import hashing
 Outline = tuple[str, ...]
 """An entry for each array: FORM:HASH:SAMPLE:PROBES:MEASURES for floats, and otherwise a hash.
 
-FORM holds what rounding cannot change: the dtype, the shape and the masked values. HASH and SAMPLE are
-exact hashes of the array and of its sample. MEASURES are the mean logarithm and the sums.
+FORM holds what rounding cannot change: the dtype, the shape and the masked values. It begins with the
+dtype's number of bits and a slash. HASH and SAMPLE are exact hashes of the array and of its sample.
+MEASURES are the mean logarithm and the sums.
 """
 
 _SAMPLED = 2**18  # the most values that are sampled from an array, in whole rows
@@ -116,6 +117,7 @@ def _measures(rows: np.ndarray) -> np.ndarray:
 
 def _is_rounded(before: str, after: str, tolerance: float) -> bool:
     """Returns whether rounding explains the difference between two unequal entries."""
+    # The forms must be equal. An entry without floats is only a hash, so it fails this test too.
     if before.partition(":")[0] != after.partition(":")[0]:
         return False
     form, _, old_sample, old_probes, old_measures = before.split(":")

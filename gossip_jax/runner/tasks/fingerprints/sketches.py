@@ -24,7 +24,10 @@ _BUCKETS = 31  # a prime, so that the column of a matrix rarely falls into a sin
 _SIZE = 2 + _BUCKETS
 
 Sketch = Int64[np.ndarray, " 33"]
-"""The hash of all but the floats, the number of floats, and the buckets. Sums may wrap around."""
+"""[0] is the hash of all but the floats, [1] the number of floats, and [2:] are the buckets.
+
+Sums may wrap around.
+"""
 
 _CHUNK = 1024 * _BUCKETS  # values, which fit a processor's cache
 _SHIFTS = 4093  # the number of offsets into the weights, so that chunks get different weights

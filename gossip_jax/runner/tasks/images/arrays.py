@@ -47,6 +47,7 @@ _BLOCK = 2**20  # numbers converted at once, which bounds temporary memory
 # The key of an array in an .npz file joins one of these words with a split's word, as in x_train.
 _INPUTS = ("x", "images", "image", "inputs", "features", "data")
 _LABELS = ("y", "labels", "label", "targets", "target")
+# The empty word stands for keys that name no split, such as x and y.
 _NPZ_SPLITS = _SPLIT_NAMES | {"train": ("train", "", "training")}
 _PARTIAL_SPLITS = {
     "train": ("train", ""),
@@ -173,7 +174,7 @@ def _label_column(split: str, labels: np.ndarray) -> np.ndarray:
     )
     if is_one_hot:
         return rows.argmax(axis=1).astype(np.int64)
-    if 1 not in rows.shape:
+    if 1 not in rows.shape:  # Labels may be one column or one row.
         raise ValueError(
             f"{subject} have the shape {labels.shape}, but are not one-hot; each example needs one "
             f"class"
@@ -206,7 +207,8 @@ def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray],
                 f"an input has the shape {inputs['train'].shape[1:]} in the train set, but "
                 f"{inputs[split].shape[1:]} in the {split} set"
             )
-    # All splits have the same scale, unless some were saved as bytes and others as floats.
+    # Floats that all lie in [0, 1] may be bytes divided by 255. One factor undoes that in all splits of
+    # floats, so that they keep a common scale; a split of integers is not scaled.
     floats = [array for array in arrays.values() if array.dtype.kind in "bf"]
     scale = 255 if all(_in_unit_range(array) for array in floats) else 1
     pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
@@ -314,9 +316,9 @@ def _blocks(array: np.ndarray) -> Iterator[np.ndarray]:
 def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
     """Returns the arrays of each split in an .npz file. It checks sizes first, and never unpickles.
 
-    The keys are x_train, y_train, x_test, y_test and optionally x_val, y_val, or common variants such
-    as X_train and train_images. Other arrays, such as class names, are ignored, unless they look like
-    inputs. With `is_partial`, those are ignored too, as by `Reader.PARTIAL`.
+    The keys are x_train, y_train and optionally x_test, y_test and x_val, y_val, or common variants
+    such as X_train and train_images. Other arrays, such as class names, are ignored, unless they look
+    like inputs. With `is_partial`, those are ignored too, as by `Reader.PARTIAL`.
 
     Raises:
       ValueError: the file is no .npz, is damaged or too large, lacks a key, or holds pickled objects

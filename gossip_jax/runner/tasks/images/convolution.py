@@ -40,7 +40,7 @@ _B_T = np.array(
 )
 _G = np.array([[6, 0, 0], [-4, -4, -4], [-4, 4, -4], [1, 2, 4], [1, -2, 4], [0, 0, 24]]) / 24
 _A_T = np.array([[1, 1, 1, 1, 1, 0], [0, 1, -1, 2, -2, 0], [0, 1, 1, 4, 4, 0], [0, 1, -1, 8, -8, 1]])
-_A = np.pad(_A_T.T, [(0, 0), (1, 1)])  # for the inner 4 x 4 of a tile
+_A = np.pad(_A_T.T, [(0, 0), (1, 1)])  # A, padded to 6 x 6 so that it reads a tile's inner 4 x 4
 # These apply G and Aᵀ to both axes of a flattened tile.
 _KERNEL = np.kron(_G, _G).astype(np.float32)
 _OUTPUT = np.kron(_A_T, _A_T).astype(np.float32)
@@ -54,7 +54,8 @@ def convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding, 
 
     JAX computes both gradients as convolutions with permuted dimension numbers. On CPU, transposing the
     operands instead saves a quarter of a ResNet's step. Inside a loop it saves nearly all: XLA's
-    ConvCanonicalization pass skips loop bodies, which leaves naive nested loops.
+    ConvCanonicalization pass skips loop bodies, which leaves naive nested loops. Large layers are
+    computed otherwise: plain 3 x 3 ones by Winograd's algorithm, and strided ones from patches.
 
     Args:
       x: images [B, height, width, channels].
@@ -114,7 +115,8 @@ def _without_swap(
 ) -> Array:
     """Convolves, but first pads images that are smaller than the kernel.
 
-    XLA would otherwise swap the images with the kernel, and run naive loops.
+    XLA would otherwise swap the images with the kernel, and run naive loops. `dilation` is that of the
+    images: it puts `dilation - 1` zeros between neighbouring pixels.
     """
     if math.prod(x.shape[1:3]) < math.prod(kernel.shape[:2]):
         spatial = [(*ends, step - 1) for ends, step in zip(padding, dilation, strict=True)]
@@ -176,6 +178,7 @@ def _winograd_backward(residuals: tuple[Images, Array], cotangent: Images) -> tu
     In the einsums, p is one of a tile's 36 positions, t a tile, c a channel and k a feature.
     """
     x, kernel = residuals
+    # Reversing the kernel's 9 positions flips it. The same reversal below flips its gradient back.
     weights = _transformed(_KERNEL.reshape(36, 9)[:, ::-1], kernel)
 
     def add_part(total: Array, parts: tuple[Images, Images]) -> tuple[Array, Images]:
@@ -222,10 +225,13 @@ def _tiles(matrix: np.ndarray, x: Images) -> Tiles:
     """
     n, height, width, channels = x.shape
     matrix = matrix.astype(np.float32)
+    # A band [6, height] applies M to the image rows from top - 1 to top + 4, one row of tiles. The cut
+    # drops the factors of the rows -1 and `height`, which are the zero padding.
     bands = [np.pad(matrix, [(0, 0), (top, height - 4 - top)])[:, 1:-1] for top in range(0, height, 4)]
     vertical_transform = np.stack(bands, axis=1).reshape(-1, height)
     x = jnp.broadcast_to(vertical_transform, (n, *vertical_transform.shape)) @ x.reshape(n, height, -1)
     x = x.reshape(n, 6, height // 4, width // 4, 4, channels).swapaxes(0, 1)[:, None]
+    # x is now [M's row, 1, image, tile row, tile column, column in the tile, channel].
     # A tile has four inner columns, and takes its first and last column from the neighbouring tiles.
     inner = jnp.unstack(x, axis=5)
     columns = zip(matrix.T, [_shifted(inner[3], 1), *inner, _shifted(inner[0], -1)], strict=True)
@@ -234,7 +240,7 @@ def _tiles(matrix: np.ndarray, x: Images) -> Tiles:
 
 
 def _shifted(x: Float[Array, "... tiles channels"], by: int) -> Array:
-    """Moves values to a neighbouring tile. Zeros take their place."""
+    """Moves values to the next tile (`by` is 1) or to the previous one (-1). Zeros fill the gap."""
     unpadded = [(0, 0, 0)] * (x.ndim - 2)
     return lax.pad(x, np.float32(0), [*unpadded, (by, -by, 0), (0, 0, 0)])
 

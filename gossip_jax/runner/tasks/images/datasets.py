@@ -49,7 +49,7 @@ _UNORDERED_SHA256 = {
 _IDX_FILES = "the IDX files (train-images-idx3-ubyte.gz, ...)"
 _ARCHIVES = "its archive (cifar-10-binary.tar.gz or cifar-10-python.tar.gz), packed or not"
 
-_Read = Callable[[str, Path], dict[str, Examples]]
+_Read = Callable[[str, Path], dict[str, Examples]]  # (dataset's name, its place) -> examples by split
 
 NAMES = ("digits", *_STANDARD)
 """The built-in image datasets."""
@@ -114,7 +114,8 @@ def _find(name: str, data_dir: Path | None) -> tuple[Path, _Read]:
     if is_cifar and not (published_files or version_folder or data_dir):
         keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
         published_files = standard.find(name, Path(keras, "datasets"))
-    # The published files need no optional package, and give the same examples in the same order.
+    # A prepared copy is preferred if tfds is installed. Otherwise the published files replace it, since
+    # they need no optional package, and give the same examples in the same order.
     if published_files and not (version_folder and importlib.util.find_spec("tensorflow_datasets")):
         return published_files, standard.read
     if version_folder:
@@ -144,7 +145,8 @@ def _read(name: str, place: Path, read: _Read) -> tuple[Examples, Examples, dict
 def _describe(name: str, *splits: Examples) -> dict[str, str | bool]:
     """Returns two checksums of the examples, and whether the examples are the standard ones.
 
-    Only `sha256` depends on the order of the examples.
+    Only `sha256` depends on the order of the examples. `is_standard` is left out for a dataset whose
+    checksum is not known.
     """
     ordered = hashlib.sha256()
     unordered = hashlib.sha256()
@@ -180,7 +182,8 @@ def load_user_dataset(
 ) -> Images:
     """Loads an .npz file, a folder of images, or any prepared classification dataset.
 
-    A name is looked up in `data_dir`, then as a path, then in tensorflow-datasets' default directory.
+    A name is looked up in `data_dir`, and then as a path. Without `data_dir`, it is looked up as a
+    path, and then in tensorflow-datasets' default directory.
 
     Args:
       dataset: a path or a name.

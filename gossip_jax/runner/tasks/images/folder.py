@@ -140,7 +140,7 @@ def _header(file: Path) -> _Header:
         needs_survey = (
             pixels.is_deep_grey(image) or pixels.is_deep_coloured(image) or image.has_transparency_data
         )
-        # Without the first test, Pillow would decode every PNG to look for the tag.
+        # Without the test of `image.info`, Pillow would decode every PNG to look for the tag.
         orientation = image.getexif().get(ExifTags.Base.Orientation) if "exif" in image.info else None
         # The EXIF orientations 5 to 8 swap the width and the height.
         size = (image.height, image.width) if orientation in (5, 6, 7, 8) else image.size
@@ -162,6 +162,7 @@ def _opened(file: Path) -> Iterator[Image.Image]:
     except Image.DecompressionBombError:
         raise ValueError(f"{file} has more than {MAX_PIXELS:,} pixels, which is the limit") from None
     except (OSError, SyntaxError, ValueError, EOFError) as error:
+        # An OSError with a number is the system's. Pillow raises one without, for damaged content.
         if isinstance(error, OSError) and error.errno is not None:
             raise
         cause = (
@@ -225,6 +226,7 @@ def _split_folders(folder: Path) -> dict[str, Path]:
         exact = [by_name[name] for name in names if name in by_name]
         similar = [path for path in inner if _split_named_in(path) == split and _subfolders(path)]
         if exact:
+            # Of train and training, the last counts here. `_with_other_folders` refuses the other.
             candidates[split] = [exact[-1]]
         elif similar:
             candidates[split] = similar
@@ -267,7 +269,11 @@ def _split_named_in(path: Path) -> str | None:
 
 
 def _refuse_splits_as_classes(folder: Path) -> None:
-    """Refuses subfolders that are more likely to be splits than classes."""
+    """Refuses subfolders that are more likely to be splits than classes.
+
+    That is so if all are named as splits, and not all as the same one; or if the first two share two
+    names of inner folders, unless `folder` itself is named as a training set.
+    """
     classes = _subfolders(folder)
     named_splits = {_split_named_in(path) for path in classes}
     if len(named_splits) > 1 and None not in named_splits:

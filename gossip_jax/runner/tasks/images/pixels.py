@@ -144,7 +144,8 @@ class Shades:
             if self.rounds:
                 return Image.fromarray(np.rint(values[..., 0]).astype(np.uint8))
             alpha = image[..., 3:]
-            if alpha.any():  # the alpha channel may also use only some of its bits
+            if alpha.any():  # An image without alpha, or with only zeros there, counts as opaque.
+                # The largest alpha counts as opaque, since the channel may use only some of its bits.
                 opacity = alpha / alpha.max()
                 background_shade = ImageColor.getrgb(self.background)[0]
                 values = values * opacity + background_shade * (1 - opacity)
@@ -162,7 +163,8 @@ def _kind(values: np.ndarray) -> str:
 def _value_range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tuple[float, float]:
     """Returns the values that become 0 and 255, given the least and greatest value of each image.
 
-    These are a usual full scale if the values fill half of it, and otherwise the range of the values.
+    Integers from 0 to 255 stay as they are. Other values get a usual full scale if they fill more than
+    half of it, and otherwise their own range, which is widened if they are all equal.
 
     Raises:
       ValueError: an image spans less than `resolution` of that range, and so would lose its content.

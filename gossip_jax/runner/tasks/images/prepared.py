@@ -61,7 +61,7 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
             f"it has no split train, only {list(split_sizes)}; give another {flag('data_dir')}"
         )
     input_key, label_key = _feature_names(dataset.info)
-    # `splits` gives the stored name of each split, such as dev for validation.
+    # `synonyms` and `splits` give the stored name of each split, such as dev for validation.
     synonyms = (
         {}
         if is_partial
@@ -97,7 +97,7 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
             ]
     shades = Shades.of(surveys, is_partial)
     if dtype == np.uint8:
-        dtype = shades.dtype
+        dtype = shades.dtype  # float32 if the surveys have found images of more than 8 bits
     num_examples = sum(split_sizes[stored_name] for stored_name in splits.values())
     arrays.check_size(num_examples * math.prod(shape) * dtype.itemsize)
     decoded = {}
@@ -149,7 +149,11 @@ def _feature_names(info: Any) -> tuple[str, str]:
 def _input_type(
     dataset: Prepared, input_key: str, side: int | None
 ) -> tuple[tuple[int, ...], np.dtype]:
-    """Returns the shape and dtype of one input, after images are scaled to a common size."""
+    """Returns the shape and dtype of one input, after images are scaled to a common size.
+
+    `side` is the `image_size` of `read`. Images that need converting get uint8 here, which `_decode`
+    widens if they have more than 8 bits.
+    """
     feature = dataset.info.features[input_key]
     if type(feature).__name__ != "Image":
         return feature.shape, np.dtype(feature.np_dtype)

@@ -87,8 +87,8 @@ FILES = {
 def download(dataset: str, data_dir: Path | None = None, control: Control | None = None) -> Path:
     """Downloads the published files that DATA_DIR/DATASET lacks, and returns that folder.
 
-    Nothing there changes until all files are verified. Then any file that has one of their names, or
-    that would be read in their place, is set aside. Several processes may do this at once.
+    Nothing there changes until all files are verified. Then a file with other content is set aside, if
+    it has one of their names or would be read in their place. Several processes may do this at once.
 
     Raises:
       ValueError: `data_dir` is a URL.
@@ -179,7 +179,7 @@ def _require_success(response: requests.Response) -> None:
     """Raises an error if a server has refused a request.
 
     Raises:
-      OSError: the server does not want another request soon, so there is no retry.
+      OSError: the refusal is permanent, or the server asks for a long pause, so there is no retry.
       requests.HTTPError: a retry may succeed.
     """
     status = response.status_code
