@@ -1,7 +1,8 @@
 """What happens at each step of an epoch, which the host knows in advance.
 
 A worker is *lost* if its process has gone, and otherwise *present*. An *isolated* worker takes no part
-from some step on (`Progress.isolated`). *Masking* a worker removes its contacts from a round.
+from some step on (`Progress.isolated`). *Masking* a worker removes its contacts from a round. A
+*traced* setting is an argument of the compiled steps, and so can change without a new compilation.
 """
 
 import collections
@@ -47,7 +48,7 @@ class EpochRounds(NamedTuple):
     """
 
     rounds: gj.Round  # [1 + T], without lost and skipping workers
-    absent: np.ndarray | None  # bool [1 + T, W]: who skips which step; None if nobody can
+    absent: np.ndarray | None  # bool [1 + T, present workers]: who skips which step; None if nobody can
     communicates: np.ndarray  # bool [1 + T]: whether the protocol acts
     epoch: int
     last_step: int  # the arrays may hold more steps
@@ -173,7 +174,12 @@ def _shapes_of_silence(num_workers: int) -> gj.Round:
 def _schedule_of(
     setup: RunSpec, steps: np.ndarray, p: float | None
 ) -> tuple[gj.CommunicationSchedule, np.ndarray | None]:
-    """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
+    """Returns the schedule to draw from, and the p at each of `steps`, or None to use the schedule's.
+
+    A built-in schedule that draws at random is replaced by one with a placeholder for p and a period of
+    1, so that one program serves every p and every period. The returned p is then 0 at the steps that
+    the run's period leaves silent. A `p` that is not None replaces that of the run.
+    """
     config = setup.config
     control = setup.log.control
     p_at_steps = control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
@@ -181,7 +187,7 @@ def _schedule_of(
     has_random_routes = peers == "graph" and config.communication.routes == "at_random"
     if config.has_own_graph or not (peers in ("uniform", "pairing") or has_random_routes):
         return setup.draw, p_at_steps
-    # One program serves every p and every period. Only at 1 may `pairing` take other routes.
+    # The placeholder is 0.5, unless `pairing` has a constant p of 1, for which it may use other routes.
     is_always_paired = peers == "pairing" and p_at_steps is None and config.communication.p == 1
     schedule = config.schedule(1.0 if is_always_paired else 0.5, 1)
     p_when_due = cast(float, config.communication.p) if p_at_steps is None else p_at_steps
@@ -190,7 +196,10 @@ def _schedule_of(
 
 
 def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
-    """Raises ValueError if a user's schedule has drawn invalid peers. Traced ones were not checked."""
+    """Raises ValueError if a user's schedule has drawn invalid peers. A worker may name itself.
+
+    `Round` cannot check its peers under jit, where they were drawn, so it is built again on the host.
+    """
     if config.has_own_peers and rounds.peer is not None:
         peer = np.where(rounds.peer == np.arange(rounds.num_workers), -1, rounds.peer)
         with prefixed(flag("peers", config.communication.peers)):
@@ -207,6 +216,7 @@ def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., g
     def rounds(p: Array | None, seed: Array, first: Array) -> gj.Round:
         drawn = schedule
         if p is not None:
+            # A schedule of p gets the number of earlier steps, so `count + 1` is the round's step.
             drawn = dataclasses.replace(cast(Any, schedule), p=lambda count: p[count + 1 - first])
         # `unwrap` removes the jit of `draw_rounds`, whose cache would keep the traced p.
         return inspect.unwrap(training.draw_rounds)(drawn, keys.run_key(seed), first, length)
@@ -257,6 +267,7 @@ def of_next_epoch(
             rounds = restrict_to(rounds, workers)
         if len(runs) == 1 and progress.isolated:  # runs that train together share their graph
             isolated_rows = tuple(engine.rows(sorted(progress.isolated.keys() & workers)))
+            # Isolation may leave directed edges on no cycle, which would drain their senders' weight.
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, isolated_rows))
         rounds = jax.device_get(rounds)
         active = [worker for worker in workers if progress.isolated.get(worker, math.inf) > epoch_start]
@@ -282,9 +293,9 @@ def of_single_run(setup: RunSpec, progress: Progress) -> EpochRounds:
 def communicates(setup: RunSpec, rounds: gj.Round) -> np.ndarray:
     """Returns whether the protocol acts in each of stacked rounds."""
     turns = setup.turns
-    if turns is not None:
+    if turns is not None:  # a periodic protocol says itself when it acts
         return np.asarray(turns.is_due(rounds))
-    if setup.config.spec.needs_schedule and 0 in rounds.num_routes:
+    if setup.config.spec.needs_schedule and 0 in rounds.num_routes:  # a round may be silent
         is_used = rounds.routes if rounds.peer is None else rounds.peer >= 0
         return np.any(np.asarray(is_used), axis=1)
     return np.ones(len(rounds.step), bool)
@@ -303,7 +314,10 @@ def own_steps(engine: Engine, shares: Shares | None, steps: np.ndarray) -> np.nd
 def trains(
     engine: Engine, rounds: GroupRounds, shares: Shares | None, start: int, stop: int
 ) -> np.ndarray:
-    """Returns bool [runs, steps, W]: which present worker takes which step from `start` to `stop`."""
+    """Returns bool [runs, steps, W]: which present worker takes each step from `start + 1` to `stop`.
+
+    A worker takes a step if its share under `--balance` lets it read a batch, and it is not absent.
+    """
     reads = np.diff(own_steps(engine, shares, np.arange(start, stop + 1)), axis=0) > 0
     part = slice(1 + start - rounds.first_step, 1 + stop - rounds.first_step)
     absences = [run_rounds.absent for run_rounds in rounds.of_runs]
@@ -318,7 +332,10 @@ def sent(setup: RunSpec, rounds: EpochRounds, steps: Sequence[int]) -> Traffic:
 
 
 def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str, np.ndarray]:
-    """Returns the value at each step of the traced settings that may change."""
+    """Returns the value at each step of the traced settings that may change.
+
+    These are α, if a schedule or a controller sets it, and the gain, if the protocol has one.
+    """
     config = setup.config
     control = setup.log.control
     values: dict[str, np.ndarray] = {}
@@ -328,12 +345,13 @@ def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str,
     if "gain" not in config.spec.traced:
         return values
     full_gain = config["gain"]
-    if full_gain is None:
+    if full_gain is None:  # the user has not set it, so it follows p and α
         p = control.at("p", steps)
         if p is None:
             p = cast(float, config.communication.p)
         full_gain = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
-    # Contacts with lost and isolated workers are dropped, so the others exchange less often.
+    # The gain falls with the fraction of peers that remain: contacts with lost and isolated workers are
+    # dropped, so the others exchange less often, and rarer exchanges need a lower gain to be stable.
     num_gone = (steps[:, None] >= list(progress.isolated.values())).sum(axis=1)
     remaining_fraction = 1 - num_gone / max(config.training.workers - 1, 1)
     values["gain"] = (full_gain * remaining_fraction).astype(np.float32)

@@ -55,7 +55,7 @@ def measure(
 
     Args:
       setup: the run.
-      progress: its state, which may be None if the scores are `reported`.
+      progress: its progress, whose `state` may be None if the scores are `reported`.
       loss: the epoch's training loss.
       reported: the validation scores, if the workers have scored themselves.
       known: the evaluation on the validation set, if a group has made it.
@@ -137,7 +137,11 @@ def _speed(setup: RunSpec, progress: Progress, scored: Scores) -> Speed | None:
 
 
 def _of_state(setup: RunSpec, progress: Progress, has_mean: bool) -> dict[str, float]:
-    """Returns the measurements that are taken at a validation, as means over the active workers."""
+    """Returns the measurements that are taken at a validation. All processes must call it.
+
+    These are the values that the protocol reports, as means over the active workers; p and α, if they
+    vary; and with `--layer-metrics`, each layer's consensus distance, if the mean replica was formed.
+    """
     engine = setup.engine
     measured: dict[str, float] = {}
     reporting = None if progress.state is None else measurements.reporting(progress.state.opt_state)
@@ -180,6 +184,7 @@ def result(setup: RunSpec, progress: Progress, known: Evaluated | None = None) -
     """Evaluates a finished run on the test set, unless that is `known`. All processes must call it."""
     num_workers = setup.config.training.workers
     mean = mean_replica.of(setup, progress)
+    # The last validation's scores serve again if it scored the test set, and the mean replica too.
     scored = progress.scores
     if known:
         scored = known.scores
@@ -253,8 +258,9 @@ def _score(
 ) -> Scores:
     """Scores the workers, the mean replica, or both. All processes must call it.
 
-    The mean replica is scored on the examples of all processes, each of which adds up its part. If a
-    worker has the same model and the same data, its score is used instead.
+    A `state` or a `mean` of None is not scored. The mean replica is scored on the examples of all
+    processes, each of which adds up its part. If all workers equal the mean replica, they take its sums
+    on their data. If only some do, and all processes have the same data, it takes the first one's sums.
     """
     engine = setup.engine
     scorer = engine.program.scorer
@@ -263,7 +269,7 @@ def _score(
     equal_to_mean = () if mean is None or state is None else mean.equals
     are_all_equal = len(equal_to_mean) == len(engine.workers)
     local_sums = []  # for each worker of this process
-    mean_part = []  # this process's part of the mean replica's sums; None after a stop
+    mean_part = []  # this process's part of the mean's sums; empty if not scored; None after a stop
     examples = engine.resident.get(examples) or examples
     try:
         if state is not None and not are_all_equal:

@@ -73,6 +73,7 @@ def evaluate(
         )
         params, model_state = run_result.mean.model
         mean = MeanReplica(params, model_state, float(run_result.mean.distance))
+        # Every device has scored the mean replica, so all rows of `mean_sums` are equal.
         scores = evaluation.scores_of(setup, worker_sums, mean_sums[0])
         evaluated.append(Evaluated(mean, scores))
     return evaluated
@@ -91,6 +92,7 @@ def _joined_on_devices(engine: Engine, sets: Sequence[PyTree]) -> Rows | None:
     if is_lazy or engine.settings.devices_per_worker > 1:
         return None
     program = engine.program
+    # The first entry of `memory` is a device's: the bytes that are held, and the temporary ones.
     used_bytes = sum(program.memory[0]) if program.memory else 0
     if not resident.fits(
         capacity.num_bytes(sets), capacity.free(program.local, engine.host, used_bytes)

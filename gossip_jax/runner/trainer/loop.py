@@ -107,7 +107,8 @@ def epochs(
     Args:
       group: the runs.
       runs: their states, all after the same step. Their buffers are donated.
-      recover: handles workers that became non-finite since the pause at `began`.
+      recover: `recover(began, runs) -> runs`, called at each pause. It handles workers that became
+        non-finite since the previous pause, whose position is `began`.
       hooks: follow the training, and pause it.
 
     Raises:
@@ -122,7 +123,7 @@ def epochs(
         else:
             until = _next_kept_checkpoint(group, engine.steps_done(began))
             runs = recover(began, loop.train(runs, until))
-        if position_of(runs).offset:
+        if position_of(runs).offset:  # a pause within an epoch
             after = [Epoch(progress, None) for progress in runs]
         else:
             after = _end_epoch(group, runs, hooks)
@@ -324,7 +325,7 @@ class Loop:
         engine.trim(engine.program.temporary_bytes)
         totals_by_process, seconds_by_process = zip(*collect(), strict=True)
         totals = np.array([row for rows in totals_by_process for row in rows], np.float32)
-        if watch is not None:
+        if watch is not None:  # a worker that was non-finite earlier keeps that step
             stacked = engine.program.from_steps(carry.tally.first_nonfinite)
             latest = engine.program.placement.gather(stacked)
             earlier = latest if watch.first_nonfinite is None else watch.first_nonfinite
@@ -347,6 +348,7 @@ class Loop:
           The steps with the wrappers of the run's options, the initial carry, and the unwrapped steps.
         """
         engine = self._engine
+        # `Program.steps` caches the compiled steps, and so is empty before the first compilation.
         self._hooks.on_phase("training" if engine.program.steps else "compiling")
         engine.trim()
         muted = None if watch is None else watch.muted
@@ -375,6 +377,7 @@ class Loop:
             separate_exchanges = exchanges.Exchanges(
                 self._group.only, rounds.only, replicas, protocol_state, carry.shares
             )
+            # The steps carry the local optimizer's state, and of the protocol's only the drift.
             opt_state = (state.opt_state[0], program.for_steps(replicas.drift))
             carry = carry._replace(state=state._replace(opt_state=opt_state))
         averager = None
@@ -417,7 +420,7 @@ class Loop:
                 continue
             shapes = jax.tree.map(jax.ShapeDtypeStruct.like, self._arguments(carry))
             steps = self._compiler.compile(launch, feed.batch, shapes, exchange)
-            if steps is None:
+            if steps is None:  # they do not fit in memory
                 feed.release()
                 continue
             is_single = engine.runs_at_once == 1  # `group_evaluation` places the sets of a group
@@ -469,7 +472,7 @@ class Loop:
             carry = steps.take(carry, block, int(min(end, polls.next)))
             steps.wait(carry)
             report.send(carry, after=_SECONDS_BETWEEN_REPORTS)
-            if carry.step == polls.next:
+            if carry.step == polls.next:  # the vote times the steps, so they must have ended
                 jax.block_until_ready(carry.state)
             request = max(request, polls.poll(carry.step))
             if request is PauseRequest.STOP:
@@ -506,7 +509,10 @@ class _LossReport:
         self._sent_at = awake_clock.seconds()
 
     def send(self, carry: Carry, after: float = 0.0) -> None:
-        """Reports the loss, unless the last report was less than `after` seconds ago."""
+        """Reports the loss, unless the last report was less than `after` seconds ago.
+
+        Nothing is reported either if, in some run, this process's workers have taken no step since.
+        """
         if awake_clock.seconds() - self._sent_at < after:
             return
         engine = self._engine
@@ -568,7 +574,10 @@ def _progress_of(
     totals: np.ndarray,
     seconds: float,
 ) -> list[Progress]:
-    """Returns the runs after their steps, given the present workers' `_local_totals`."""
+    """Returns the runs after their steps, and adds that work to each run's `SpeedMeter`.
+
+    `totals` joins the `_local_totals` of all processes. The runs divide the `seconds` equally.
+    """
     engine = group.engine
     states = run_groups.unstacked(engine, engine.program.from_steps(carry.state))
     began = position_of(runs)
@@ -578,6 +587,7 @@ def _progress_of(
     else:
         reached = Position(began.epoch, began.offset + carry.step - start)
     trains = drawn_rounds.trains(engine, rounds, carry.shares, start, carry.step)
+    # The traffic of every step counts, or else that of the exchanges that ran outside the steps.
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
 
     after: list[Progress] = []
@@ -610,7 +620,10 @@ def _progress_of(
 
 
 def _loss_before(engine: Engine, progress: Progress) -> EpochLoss:
-    """Returns the sums that the next steps add to. An epoch or a validation starts them again."""
+    """Returns the sums that the next steps add to.
+
+    Each epoch starts them at 0, except for `of_workers`, which starts again only after a validation.
+    """
     if progress.offset:
         return progress.loss
     worker_losses = () if engine.is_validated(progress.epoch) else progress.loss.of_workers

@@ -87,7 +87,7 @@ def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | N
         if cost and not setup.log.other_bytes.can_afford(cost, progress.traffic):
             return None
 
-    count_bytes(setup, sent._replace(params=()))
+    count_bytes(setup, sent._replace(params=()))  # `_averaged` counts those of the parameters
     weights = setup.mean_weights(progress)
     if weights is not None:
         weights = weights[progress.workers]
@@ -105,6 +105,7 @@ def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | N
         # An isolated worker's replica may be too far from the mean to decode it.
         may_code = is_final and is_final_coded(setup) and len(rows) == len(engine.workers)
         return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
+    # All workers have the mean's parameters, so those that also have its model state equal it.
     if are_states_equal:
         equal_to_mean = tuple(progress.workers)
     elif takes_first_state:
@@ -207,6 +208,7 @@ def _exact_mean(
     placement = engine.program.placement
     # Across processes, the metrics join arrays into few messages, for which they must not be traced.
     measure = _mean_and_distance if placement.has_several_processes else _in_one_program
+    # The distance is measured from this very mean if that is weighted, or costly to send again.
     reuses_mean = engine.processes.spans_hosts or weights is not None
     mean, distance = measure(stacked, weights, reuses_mean)
     return _placed(engine, placement, mean), float(distance)
@@ -237,6 +239,7 @@ def _coded_mean(
     mean, _ = _common_on_host(engine, (estimates, ()), engine.workers)
     if not mean:
         return None
+    # All workers have computed the same distance.
     return mean, float(program.local.gather(program.to_local(distances))[0])
 
 
@@ -286,6 +289,8 @@ def _common(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTre
 def _are_equal(models: Model, is_active: Array | None = None, first: int = 0) -> list[Array]:
     """Returns whether the active rows of the parameters are finite and equal, and those of the state.
 
+    A tree that holds random keys never counts as equal.
+
     Args:
       models: stacked models.
       is_active: bool [W], or None if all rows count.
@@ -333,7 +338,10 @@ def _common_on_host(engine: Engine, models: Model, active: Sequence[int]) -> tup
 
 
 def _equal_rows(engine: Engine, stacked: PyTree, rows: list[int]) -> list[np.ndarray] | None:
-    """Returns the leaves that some rows have in common; None if they differ, or are not finite."""
+    """Returns the leaves that some rows have in common.
+
+    The result is None if they differ or are not finite, and for random keys or an empty list of rows.
+    """
     common_leaves = []
     for device_leaf in jax.tree.leaves(stacked):
         leaf = _on_host(engine, device_leaf)
@@ -354,5 +362,8 @@ def _on_host(engine: Engine, leaf: Any) -> Any:
 
 
 def select(stacked: PyTree, rows: list[int]) -> PyTree:
-    """Returns the rows of some workers. Workers that share rows are always selected together."""
+    """Returns the rows of some workers. An array that has no more rows than that is returned whole.
+
+    Either all its rows are selected, or workers share them, and such workers are selected together.
+    """
     return jax.tree.map(lambda leaf: leaf if len(leaf) <= len(rows) else leaf[np.array(rows)], stacked)

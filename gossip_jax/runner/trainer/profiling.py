@@ -34,7 +34,7 @@ def profile(setup: RunSpec, directory: Path) -> None:
     communicates = drawn_rounds.communicates(setup, rounds)
     chosen = [np.flatnonzero(mask)[:_TRACED_STEPS] for mask in (~communicates, communicates)]
     loop = Loop(RunGroup([setup]))
-    (progress,) = loop.train([initial_progress(setup)], until=1)
+    (progress,) = loop.train([initial_progress(setup)], until=1)  # This compiles the steps.
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest
     with utf8_path(directory) as path, contextlib.ExitStack() as traced:
@@ -44,6 +44,7 @@ def profile(setup: RunSpec, directory: Path) -> None:
         for index in sorted(np.concatenate(chosen).tolist()):
             round = jax.tree.map(lambda leaf, index=index: leaf[index : index + 1], rounds)
             name = _name(round) if count_traffic(setup, round).exchanges else "silence"
+            # The run jumps to just before the step `index + 1`, without taking the steps between.
             epoch, offset = divmod(index, engine.updates_per_epoch)
             steps, carry, _ = loop.prepare([progress._replace(epoch=epoch, offset=offset)])
             block = loop.feed.next(carry)

@@ -47,7 +47,15 @@ def after_validation(setup: RunSpec, progress: Progress, count: int) -> None:
 
 
 def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None:
-    """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
+    """Raises UserCodeError in all processes if one finds that a score depends on the batches.
+
+    A run of an earlier release, in which `strict_task` is off, only gets a warning, at the final check.
+
+    Args:
+      setup: the run.
+      model: returns the model to score. It is called only if there is something to check.
+      seed: seeds the check. It is the number of validations so far, or 0 for the final model.
+    """
     config = setup.config
     if registry.is_built_in(config.data.task):
         return

@@ -82,7 +82,10 @@ class RunSpec(NamedTuple):
 
     @property
     def traced(self) -> dict[str, Any]:
-        """The program's arguments that all workers share: traced settings and frozen parameters."""
+        """The program's arguments that all workers share: traced settings and frozen parameters.
+
+        A traced setting, such as the learning rate, is passed to the program instead of compiled in.
+        """
         arguments = optimizer.as_arguments(self.config.traced)
         frozen = self.engine.program.frozen
         if frozen is None:
@@ -103,7 +106,7 @@ class RunSpec(NamedTuple):
     @property
     def has_own_data(self) -> bool:
         """Whether other processes may have read other data than this one."""
-        checksums = set(self.about.get("by_worker", {}).values())
+        checksums = set(self.about.get("by_worker", {}).values())  # empty if the data are unknown
         return self.batches.is_streamed and self.engine.processes.size > 1 and len(checksums) != 1
 
     def weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
@@ -157,6 +160,7 @@ def set_up(
     config = with_derived(config, batches.num_steps, processes)
     workers = tuple(processes.workers(num_workers) if workers is None else workers)
     present_config = config.of_workers(len(workers))
+    # This first program only serves to inspect the task. Later ones replace it, using the findings.
     program_for = functools.partial(programs, present_config, batches.updates_per_epoch)
     program = program_for()
     identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, batches)
@@ -250,11 +254,16 @@ def set_up(
 
 
 def with_derived(config: Resolved, num_steps: int, processes: ProcessGroup) -> Resolved:
-    """Returns the settings with the outer optimizer's defaults. All processes must call it."""
+    """Returns the settings with the outer optimizer's defaults, which depend on the run's length.
+
+    All processes must call it.
+    """
+    # These are the settings that this process has yet to derive, or else those that it has derived.
     names = tuple(outer.open_defaults(config)) or config.communication.derived_defaults
     if not names:
         return config
-    # A process that joins a run takes the run's values, since the run may have been extended.
+    # A process that joins a run has None for them, and takes the others' values. Deriving them again
+    # could give different ones, since the run may have been extended.
     values_by_process = processes.barrier("the outer optimizer's defaults", config.select(names))
     stored = [values for values in values_by_process if None not in values.values()]
     values = stored[0] if stored else outer.derive(config, num_steps)
@@ -343,6 +352,7 @@ def initial_progress(setup: RunSpec) -> Progress:
         workers = placement.scatter(np.array(engine.workers, np.int32))
         distinct_keys = placement.map(worker_keys.initial)(common_keys, workers)
         state = worker_keys.replaced(state, distinct_keys)
+    # A lost worker counts as isolated from step 1 on.
     lost = {worker: 1 for worker in range(num_workers) if worker not in engine.workers}
     shares = Shares.initial(setup.config) if engine.settings.balance else None
     sent = traffic.Traffic.zero(num_workers)
@@ -357,7 +367,7 @@ def traffic_of(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
     steps = np.asarray(rounds.step)
     sending_rounds = rounds
     averages_gradients = steps <= step.sums_until
-    if averages_gradients.any():
+    if averages_gradients.any():  # All-reduce sends nothing at steps that only accumulate a gradient
         sending_rounds = traffic.select_rounds(
             rounds, ~averages_gradients | step.completes_gradient(steps)
         )

@@ -237,6 +237,7 @@ class Polls:
         self._waited = 0.0
         self._busy_steps = 0
         if self._processes.size > 1:
+            # Until timings arrive, a step counts as infinitely long, so the next poll is one step away.
             step_seconds = max(
                 (timing.seconds / timing.steps for timing in self.timings), default=math.inf
             )
@@ -257,7 +258,11 @@ class Polls:
         self._waited += awake_clock.seconds() - start_time
 
     def poll(self, step: int) -> PauseRequest:
-        """Returns what all processes do after a number of steps."""
+        """Returns the pause that all processes make after `step` steps.
+
+        A single process follows its own request at once. Several processes follow the votes of the
+        previous poll and vote again, but only at the step `next`; before it, they do not pause.
+        """
         if self._processes.size == 1:
             return self._pause_request()
         if step < self.next:
@@ -279,7 +284,11 @@ class Polls:
             self.begin(step)
 
     def read(self) -> Sequence[PauseRequest]:
-        """Waits for the votes of the open poll, if there is one."""
+        """Waits for the votes of the open poll, and adds their timings to `timings`.
+
+        Returns:
+          The request of each process; empty if no poll is open.
+        """
         collect = self._collect_votes
         self._collect_votes = None
         if collect is None:

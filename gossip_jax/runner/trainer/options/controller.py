@@ -35,7 +35,7 @@ def after_decision(setup: RunSpec, progress: Progress) -> Progress:
     all_reduce = traffic.expected_all_reduce(len(engine.workers), shape, 1)
     measurement_bytes[list(engine.workers)] = all_reduce.bytes_sent
     distance = 0.0
-    if step:  # all workers start equal
+    if step:  # All workers start equal, so the first distance is 0, and costs no bytes.
         active = mean_replica.select(sketches, engine.rows(progress.workers))
         distance = float(metrics.consensus_distance(active))
         progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, measurement_bytes))
@@ -49,6 +49,7 @@ def after_decision(setup: RunSpec, progress: Progress) -> Progress:
             rounds = restrict_to(rounds, engine.workers)
         return float((count_traffic(setup, rounds).bytes_sent + measurement_bytes).mean())
 
+    # `progress.loss` is of the current epoch, or between two epochs of the one that has just ended.
     epoch_start = engine.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
     control.decide(
         step,

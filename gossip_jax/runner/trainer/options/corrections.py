@@ -41,7 +41,8 @@ def centred(setup: RunSpec, progress: Progress) -> Progress:
     shapes = nodes_of(engine.worker_state.opt_state, is_correction)
     if not shapes:
         return progress
-    # An exchange that is under way belongs to the earlier workers, and would change the sum again.
+    # A pending exchange is completed first: it belongs to the earlier workers, and would change the sum
+    # again. `before_end` is dropped, or else training would resume from before that exchange.
     progress = exchanges.ended(setup, progress)._replace(before_end=None)
     placement = engine.program.placement
     step = engine.steps_done(progress) + 1

@@ -102,7 +102,7 @@ class Exchanges:
 
     def apply(self, replicas: Replicas, flight: InFlight, step: int, shares: Shares | None) -> Replicas:
         """Waits for the exchange in flight, and adds its correction. The replicas are donated."""
-        weights = self._weights(shares, flight.due - self._delay)
+        weights = self._weights(shares, flight.due - self._delay)  # as at the exchange's start
         return self._pulled(replicas, self._arrived(), step, weights)
 
     def run(self, replicas: Replicas, step: int, shares: Shares | None) -> Replicas:
@@ -110,6 +110,7 @@ class Exchanges:
         if replicas.drift is None:
             params = self._run(replicas.params, step, shares, is_at_once=True)
             return Replicas(self._program.placement.scatter(params), None)
+        # The drift learns from the pull itself, so the exchange returns that change, from a copy.
         pull = self._run(self._program.jit(_copy)(replicas.params), step, shares, is_at_once=False)
         return self._pulled(replicas, pull, step, self._weights(shares, step))
 
@@ -137,7 +138,10 @@ class Exchanges:
         return *stacked, *placement.share((np.int32(step), self._settings(step)))
 
     def _memory(self, held: int) -> capacity.Exchange:
-        """Returns the memory of an exchange, given the bytes that its state holds on each device."""
+        """Returns the memory of an exchange, given the bytes that its state holds on each device.
+
+        An exchange that runs on other devices than the steps runs on CPUs, and takes the host's memory.
+        """
         sizes = self._exchange.memory_analysis()
         if sizes is None:
             return capacity.Exchange(held)
@@ -168,6 +172,7 @@ class Exchanges:
     def _shared(self, step: int, shares: Shares | None, is_at_once: bool) -> tuple[PyTree, ...]:
         """Returns the arguments of `Step.exchange` that are the same for all workers."""
         round = self._rounds.rounds_at(step)
+        # Only rounds that communicate are exchanged, so the program needs no branch for 0 routes.
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
         step_arguments = (round, self._weights(shares, step), np.bool_(is_at_once))
@@ -179,7 +184,7 @@ class Exchanges:
         return None if weights is None else weights[list(self._setup.engine.workers)]
 
     def _settings(self, step: int) -> Traced:
-        """Returns the traced settings at a step."""
+        """Returns the settings that the programs take as arguments, with their values at a step."""
         traced = as_arguments(self._setup.config.traced)
         index = step - self._rounds.first_step
         return traced | {name: values[index] for name, values in self._rounds.varying.items()}
@@ -243,11 +248,12 @@ class Exchanging(Wrapper):
         carry = self._inner.take(carry._replace(exchange=exchange), silent, min(limit, next_event))
         if carry.step < next_event:
             return carry
-        params, (local, drift), model_state = jax.block_until_ready(carry.state)
+        params, (local_opt_state, drift), model_state = jax.block_until_ready(carry.state)
         replicas = program.from_steps(Replicas(params, drift))
         communicates = rounds.communicates_at(next_event)
         with self._waiting():
-            # With several exchanges in flight, replicas diverge.
+            # The exchange in flight is applied when it is due, or earlier if another is about to
+            # start, since replicas diverge with several exchanges in flight.
             if exchange and (communicates or next_event == exchange.due):
                 replicas = self._exchanges.apply(replicas, exchange, next_event, carry.shares)
                 exchange = None
@@ -256,7 +262,9 @@ class Exchanging(Wrapper):
             elif communicates:
                 replicas = self._exchanges.run(replicas, next_event, carry.shares)
         params, drift = program.for_steps(replicas)
-        return carry._replace(state=WorkerState(params, (local, drift), model_state), exchange=exchange)
+        return carry._replace(
+            state=WorkerState(params, (local_opt_state, drift), model_state), exchange=exchange
+        )
 
     @override
     def close(self, carry: Carry) -> Carry:
@@ -296,7 +304,10 @@ class Sharing(Wrapper):
 
 
 def split(program: Program, state: WorkerState) -> tuple[Replicas, SeparateState]:
-    """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds."""
+    """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds.
+
+    `state.opt_state` is a pair of the local optimizer's state and the protocol's `SeparateState`.
+    """
     separate = state.opt_state[1]
     if program.step.correcting is None:
         return Replicas(state.params, None), separate

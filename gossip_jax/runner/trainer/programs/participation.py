@@ -22,7 +22,7 @@ from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs, Step
 from gossip_jax.runner.util import xla
 
 Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
-"""Places a cohort's inputs, given the steps, its rows, and which row trains at which step."""
+"""`send(steps, rows, trains)` puts a cohort's inputs on the devices. `trains` is bool [steps, rows]."""
 
 
 def num_sampled(share: float, num_workers: int) -> int:
@@ -85,6 +85,7 @@ class Cohorts:
         cohorts = []
         for start in range(0, max(num_participants.max(), 1), cohort_size):
             places = start + np.arange(cohort_size)
+            # If a device has too few rows left for the last cohort, its first rows fill that up.
             cohort_rows = rows[:, places % workers_per_device]
             trains = places < num_participants
             cohorts.append((cohort_rows.ravel(), trains.ravel()))

@@ -97,6 +97,7 @@ def _sum_over_units(metric: Metric, batch: Scored) -> np.ndarray:
     units = np.asarray(batch.units, float)
     # The score of a batch without units may be NaN.
     score = np.where(units > 0, np.asarray(batch.scores[metric.name], float), 0)
+    # With `is_mean`, the score is a sum over the batch's examples. Otherwise it is a mean already.
     factor = units / np.maximum(batch.examples, 1) if metric.is_mean else units
     return (score * factor)[..., None]
 
@@ -182,6 +183,7 @@ class Scorer:
         if isinstance(examples, Rows) or self._can_loop(self._first_batch(examples)):
             sums = self._sums(models, examples, launches)
             return layout.for_each_worker(sums, self._workers.num_workers)
+        # Without a loop in the program, each of a device's replicas gets separate launches.
         row_sums = [
             self._sums(self._take_row(models, np.int32(row)), examples, launches)
             for row in range(self._workers.workers_per_device)
@@ -228,7 +230,10 @@ class Scorer:
         return layout.for_each_worker(self._sums_over_batches(scored), self._workers.num_workers)
 
     def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
-        """Returns all scores, given `sums_of` a whole set and the shapes of a user's score."""
+        """Returns all scores, given `sums_of` a whole set: its means, or what `finish` makes of it.
+
+        `like` holds the shapes of a user's score, and is None for a built-in task.
+        """
         if self._learner.finish is None:
             names = [metric.name for metric in recorded(self.metrics, like or ())]
             return dict(zip(names, (sums[:-1] / sums[-1]).tolist(), strict=True))
@@ -256,7 +261,7 @@ class Scorer:
         return np.array(sums)
 
     def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
-        """Returns one model's sums on a batch, with a bound on the rounding error for each score."""
+        """Bounds the rounding error of each score of one model on a batch, in the form of its sums."""
         trace = self._traces("score", self._frozen, *self._model, batch)
         errors = self._cache(
             ("rounding", trace.code), lambda: jax.jit(functools.partial(rounding_bounds.errors, trace))
@@ -344,6 +349,7 @@ class Scorer:
         stacked = self._place(jax.tree.map(lambda *leaves: np.stack(leaves), *dealt))
         program = self._program(models, stacked, batches[0])
         scored = jax.device_get(program(models, stacked, self._frozen))
+        # The devices beyond the given batches have scored repeats, so their rows are dropped.
         return jax.tree.map(lambda leaf: leaf[: len(leaf) * len(batches) // num_devices], scored)
 
     def _sums_over_batches(self, scored: Scored) -> np.ndarray:
@@ -366,7 +372,7 @@ class Scorer:
         return compiled_once(self._cache, self._code(batch), self._score, models, batches, self._frozen)
 
     def _code(self, batch: PyTree) -> Hashable:
-        """Returns a cache key for the code of the task's `score` and `count` on such a batch."""
+        """Returns a cache key for what the task's `score` and `count` compute on such a batch."""
         scores = self._traces("score", self._frozen, *self._model, batch)
         return scores.code, self._traces("count", self._frozen, batch).code
 
@@ -383,6 +389,7 @@ class Scorer:
 
     def _sizes(self, examples: Rows | PyTree) -> list[int]:
         """Returns the length of each batch."""
+        # The arrays that `place` returns are [devices, examples, ...].
         total = examples.leaves[0].shape[1] if isinstance(examples, Rows) else data.number_of(examples)
         batch_size = _batch_size(self._learner, total)
         return [min(batch_size, total - start) for start in range(0, total, batch_size)]

@@ -41,7 +41,8 @@ class Shares:
 
     Attributes:
       history: pairs of a step, and the shares that hold after it.
-      weigh_mean: whether they weight the mean replica. False keeps the plain mean.
+      weigh_mean: whether they weight the mean replica. It is False only in a run that is resumed from
+        an earlier release's checkpoint, and keeps the plain mean.
     """
 
     history: tuple[tuple[int, tuple[int, ...]], ...]
@@ -102,7 +103,7 @@ class MeanReplica(NamedTuple):
     params: Any
     model_state: Any
     distance: float  # the consensus distance
-    equals: tuple[int, ...] = ()  # the workers whose models are the same
+    equals: tuple[int, ...] = ()  # the workers whose models are known to equal this one
     is_coded: bool = False  # whether the parameters are an estimate; see `mean_replica`
 
 
@@ -159,15 +160,14 @@ class Progress(NamedTuple):
     seconds: float  # of training, without compilation and evaluation
     isolated: Mapping[int, int]  # maps each isolated or lost worker to the first step without it
     metrics: EpochMetrics | None = None  # of the latest validation
-    mean: MeanReplica | None = None  # of this state, if several processes have formed it
+    mean: MeanReplica | None = None  # of this state; held at the run's end, or with several processes
     offset: int = 0  # the steps trained since the last complete epoch
     scores: Scores | None = None  # of this state on the validation set
     loss: EpochLoss = EpochLoss()
     exchange: ExchangeState = None  # of --overlap
     shares: Shares | None = None  # of --balance
-    before_end: Progress | None = (
-        None  # the state before the run's end completed an exchange, if it did
-    )
+    before_end: Progress | None = None
+    """If the run's end completed a pending exchange, the state before that. Training resumes there."""
     diverged: bool = False
     """Whether an active worker held NaN or infinity at the last pause; see `--on-nan continue`."""
     readings: Readings = MappingProxyType({})
@@ -206,7 +206,7 @@ def position_of(runs: Iterable[Progress]) -> Position:
 
 
 class Epoch(NamedTuple):
-    """A run's state and metrics after an epoch."""
+    """A run's state and metrics after an epoch, or at a pause within one."""
 
     progress: Progress
     metrics: EpochMetrics | None  # None if the epoch was not validated

@@ -80,7 +80,7 @@ class Timesheet(Stopwatch):
 
     def totals(self) -> list[float]:
         """Returns the seconds of each of the `ACTIVITIES` so far."""
-        self.enter(self.phase)
+        self.enter(self.phase)  # This adds the time of the current phase to `spent`.
         return [self.spent[activity] for activity in ACTIVITIES]
 
     def report(self, meter: SpeedMeter, totals: Sequence[Sequence[float]]) -> Speed | None:
