@@ -24,7 +24,10 @@ class Computed(NamedTuple):
 
     @classmethod
     def stored(cls, start: Mapping[str, Any], identity: Mapping[str, Any], name: str) -> Computed:
-        """Returns the floats and the device of the part `name`, from an identity in `start`."""
+        """Returns the floats and the device of the part `name`, from a stored identity.
+
+        `start` is the provenance entry that holds the identity.
+        """
         sketch = identity.get("sketches", {}).get(name)
         outline = tuple(identity.get("outlines", {}).get(name, ()))
         floats = None if sketch is None else Floats(sketch, outline)
@@ -72,6 +75,7 @@ def doubt(before: Computed, after: Computed) -> str:
 
 def are_alike(first: Mapping[str, Any], second: Mapping[str, Any], names: Iterable[str]) -> bool:
     """Returns whether some parts are equal up to rounding in two provenance entries with identities."""
+    # An entry has one identity for all workers, or one for each process. Only the first is compared.
     before = first["identity"][0]
     after = second["identity"][0]
     for name in names:

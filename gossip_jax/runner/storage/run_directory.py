@@ -219,7 +219,8 @@ class RunDirectory:
             return
         checkpoint_every = self.read_config().output.checkpoint_every
         epochs = [metrics.epoch if metrics else 0 for metrics in self.last_metrics()]
-        # The first checkpoint is complete before the next epoch's metrics are written.
+        # The first checkpoint is complete before the next epoch's metrics are written, so metrics of a
+        # later epoch prove that it existed. By default, the first epoch is the first to be saved.
         if checkpoint_every is None:
             is_missing = len(epochs) > 1
         else:
@@ -322,8 +323,8 @@ class RunDirectory:
     def rewrite(self, journal: "Journal", again: bool = False) -> None:
         """Rewrites the files from the journal, once after each start or resumption, or `again`.
 
-        This drops the result and any epochs after the checkpoint that was resumed, so call it only when
-        a new checkpoint is complete.
+        This drops the result and any epochs after the checkpoint that was resumed. So a resumed run
+        waits with it until it has a new checkpoint or result, or has set the old files aside.
         """
         if not (self.writes and (self._is_stale or again)):
             return
@@ -374,7 +375,8 @@ class RunDirectory:
             row = _parse_metrics(line)
             if row is None:
                 return False
-            # Nothing proves the values of epochs after the checkpoint, which are trained again.
+            # A line from after the checkpoint counts as unedited: nothing proves its values, and its
+            # epoch is trained again.
             return row.epoch > resumed_epoch or strict_json.dumps(row.flat()) in known_lines
 
         text = metrics_path.read_bytes() if exists(metrics_path) else b""
@@ -400,9 +402,7 @@ def _parse_metrics(line: bytes) -> EpochMetrics | None:
         stored = strict_json.loads(line)
         values = []
         for name in stored:
-            if name.startswith(
-                ("worker_", "process_")
-            ):  # these have a value for each worker or process
+            if name.startswith(("worker_", "process_")):  # a list, by worker or by process
                 values.extend(stored[name])
             else:
                 values.append(stored[name])

@@ -27,7 +27,8 @@ class Saver:
       journals: the history of each run.
       keeps_last: whether to save the last epoch and the best, as a single run with a directory does.
         After an error, `save_now` saves the last epoch either way.
-      on_saved: called once a run's first checkpoint is on this disk, in the thread that wrote it.
+      on_saved: `on_saved()` is called once the first checkpoint since a run's start or resumption is on
+        this disk, in the thread that wrote it.
 
     Attributes:
       interrupts: if it has received a signal, the run is saved, unless it has ended.
@@ -60,7 +61,8 @@ class Saver:
         self._training_since: float | None = None  # the start of the training since the last pause
         self._saved_position = Position()
         self._is_first_unconfirmed = False  # whether the first save has started, and is not confirmed
-        # The best epochs so far. The processes' disks may differ, and all need the same answer.
+        # The candidates for the best epoch are at first all saved epochs. Those of all processes are
+        # joined, since their disks may differ, and all need the same answer.
         local_epochs = self._only_journal.checkpoints.epochs() if keeps_last else []
         epochs_by_rank = self._processes.gather(local_epochs, list[int], "the saved epochs")
         self._best_epochs = {epoch for epochs in epochs_by_rank for epoch in epochs}
@@ -74,7 +76,7 @@ class Saver:
         return journal
 
     def pause_request(self) -> PauseRequest:
-        """Returns whether this process wants to pause within an epoch. Every such pause is saved."""
+        """Returns whether, and why, this process wants a pause within an epoch, which is then saved."""
         if (self.interrupts is not None and self.interrupts.received) or self.should_stop():
             return PauseRequest.STOP
         settings = self._settings
@@ -90,8 +92,8 @@ class Saver:
     def is_due(self, position: Position, insists: bool = False) -> bool:
         """Returns whether the runs are to be saved at a position.
 
-        They are saved if all processes vote for it, or if any process stops or `insists`. Later
-        calls for the same position repeat the first answer.
+        They are saved if all processes vote for it, or if any process stops or `insists`. The decision
+        also sets `signal` and `is_stopped`. Later calls for the same position repeat the first answer.
         """
         if position == self._decided_position:
             return self._is_decided_due
@@ -101,7 +103,8 @@ class Saver:
             signal = self.interrupts.received or 0
         stops = bool(signal) or (not is_last and self.should_stop())
         vote = bool(position.offset) or self._is_due(position.epoch, is_last)
-        # All stop after the same step, whichever got the signal; the slowest disk sets the pace.
+        # All stop after the same step, whichever got the signal. A save by time needs all votes, so the
+        # process with the slowest disk sets the interval.
         answers = self._processes.all_gather(
             (signal, stops, insists, vote), f"whether {position} is saved"
         )
@@ -123,14 +126,17 @@ class Saver:
         is_first_save = self._saved_at is None
         self._training_since = None
         # Each process runs the task's `finish` itself, so they may differ on which epoch is the best.
+        # A process that finds this epoch the best therefore insists that all save it.
         is_best = self._is_best(runs)
         is_due = self.is_due(position, insists=is_best and self._processes.size > 1)
-        # A replay cannot cross an epoch in which a worker was isolated or restarted.
+        # An epoch with a fault is saved, since the replay from a checkpoint that finds a later fault
+        # cannot cross an epoch in which a worker was isolated or restarted.
         for journal in self._journals:
             if any(fault["epoch"] == position.epoch for fault in journal.faults):
                 is_due = True
         if is_best and not is_due:
             (progress,) = runs
+            # The best epoch waits in memory for the next save. If it cannot, it is saved now.
             is_due = not self._only_journal.hold(progress)
         if is_due and not self._is_needless(position):
             self._start_save(runs, self._decided_at)
@@ -150,7 +156,11 @@ class Saver:
             self.confirm()
 
     def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
-        """Saves the runs and confirms the save. A position is saved twice only if `again` is set."""
+        """Saves the runs, unless their position is saved already, and confirms the save.
+
+        `again` says that the state has changed at this position. It is then saved anew, unless the run
+        has ended and keeps no last checkpoint.
+        """
         position = position_of(runs)
         is_wanted = not self._is_needless(position) if again else position != self._saved_position
         if is_wanted:

@@ -18,7 +18,7 @@ States = dict[int, WorkerState]
 
 
 def to_host(setup: RunSpec, stacked: WorkerState) -> States:
-    """Returns this process's part of a stacked state. On CPU, the next epoch overwrites it."""
+    """Returns the states of this process's workers. On CPU, they are views that training overwrites."""
     program = setup.engine.program
     return split(program.local.gather(program.to_local(stacked)), setup.engine.local_workers)
 
@@ -100,8 +100,9 @@ def restart_workers(
 ) -> States:
     """Returns the states after some workers have copied a healthy one's. All processes must call it.
 
-    The protocol's per-worker state is not copied. It stays as it is in `states`, or gets its initial
-    value if the worker is not in `states`. Random streams in the state get new keys.
+    The parts of the protocol's state that `Spec.kept_at_restart` names are not copied. They stay as
+    they are in `states`, or get their initial values if the worker is not in `states`. Random streams
+    in the state get new keys.
     """
     if not workers:
         return states
@@ -116,7 +117,7 @@ def restart_workers(
         donor = donor_of(worker, healthy)
         donor_arrays = leaves.views(states[donor]) if donor in states else None
         received = send(setup, donor_arrays, engine.rank_of(donor), engine.rank_of(worker))
-        if received is None:
+        if received is None:  # the worker belongs to another process
             continue
         state = leaves.to_tree(received, like)
         new_keys = worker_keys.derived(worker_keys.select(state, engine.per_worker_keys), worker)

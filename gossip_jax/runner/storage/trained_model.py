@@ -122,7 +122,10 @@ class TrainedModel:
 
     @functools.cached_property
     def test_scores(self) -> dict[str, float]:
-        """This replica's test score by metric; empty unless the run finished at this epoch."""
+        """This replica's test score by metric.
+
+        It is empty unless the run finished at this epoch, and for a mean that lacks an active worker.
+        """
         if not self._directory.has_result or (self.worker is None and not self.is_scored_mean):
             return {}
         try:
@@ -277,13 +280,15 @@ class TrainedModel:
                 "the run's data had no validation set, and its test set must not choose the best "
                 "model: train with one, as in Dataset(validation=...)"
             )
-        self.warnings += notes.get("gaps", ())
+        self.warnings += notes.get("gaps", ())  # a message for each lost file of earlier metrics
         ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
         best = ranking.best(saved)
         if best is None:
             raise ValueError(
                 f"no checkpoint of {self._directory.path} has a validation score, or all have diverged"
             )
+        # Machines may hold out different data. `held_out` has a checksum of each such set that this
+        # epoch was validated on, and is empty if all machines have the same.
         held_out = ranking.held_out(best)
         validated_epochs = [validation.epoch for validation in ranking.metrics]
         overall_best = ranking.best([best, *validated_epochs], held_out)
@@ -337,7 +342,10 @@ class TrainedModel:
         return active
 
     def _workers_in_mean(self, active: list[int]) -> list[int]:
-        """Returns the workers in the mean. A machine with its own disk may lack the others' parts."""
+        """Returns the workers in the mean. A machine with its own disk may lack the others' parts.
+
+        If one worker is requested, this checks that its part is here, and returns all `active` workers.
+        """
         saved = self._checkpoint
         if self.worker is None and saved.mean is not None:
             return active
@@ -373,6 +381,7 @@ class TrainedModel:
                 if name.startswith(averaged_prefixes):
                     replica[name] = _mean(leaf, weights)
                 else:
+                    # This is the requested worker's row, or that of the first worker in the mean.
                     replica[name] = np.array(leaf[0])
         if any(np.isnan(leaf).any() for leaf in replica.values()):
             self.warnings.append("the model holds NaN: training diverged")
@@ -390,7 +399,7 @@ class TrainedModel:
         if stored is None:
             return None
         weights = np.array(stored, np.float32)[self.workers]
-        # All weights are 0 if none of these workers took part in the period.
+        # All weights are 0 if none of these workers took part in the period. They then count equally.
         return weights if weights.any() else None
 
     def _mean_replica(self) -> dict[str, np.ndarray]:
@@ -443,7 +452,7 @@ class TrainedModel:
             config = resolve(self.with_present_task())
             with jax.enable_x64(self.has_x64):
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
-                stored = identities[0]
+                stored = identities[0]  # with an identity for each process, that of the first
                 parts = identity.of_model(stored["batch_size"], stored["parts"])
                 differences = changes.of_parts(self.provenance, stored, parts, identity)
         except (ValueError, OSError) as error:
@@ -466,10 +475,15 @@ class TrainedModel:
         field, *rest = leaves.path_of(name)
         if field == "params":
             return ("params", *rest)
+        # The state of a built-in model lies beside "params", and that of a task under "state".
         return tuple(rest) if self.config.data.task is None else ("state", *rest)
 
     def _trees(self, reference: TaskReference, may_skip_init: bool) -> tuple[PyTree, PyTree]:
-        """Returns the parameters and the state in the structure that the task's `init` gives them."""
+        """Returns the parameters and the state in the structure that the task's `init` gives them.
+
+        `may_skip_init` says that the caller does not load the frozen parameters anyway. If `init` needs
+        them, the structure is then rebuilt from the names of the leaves, where those suffice.
+        """
         needs_frozen = self.has_frozen and keywords.takes(reference.load().init, "frozen")
         if (
             needs_frozen
@@ -493,7 +507,10 @@ class TrainedModel:
 
 
 def _is_being_saved(saved: Saved, previous: Position, checkpoints: Checkpoints) -> bool:
-    """Returns whether a checkpoint lacks a present worker's part that the previous one has here."""
+    """Returns whether a checkpoint lacks a present worker's part that the previous one has here.
+
+    A checkpoint that is whole or has the mean replica is usable, and counts as complete.
+    """
 
     def workers_at(position: Position) -> set[int]:
         return {worker_in(part) for part in checkpoints.parts(position) if part.startswith("worker")}
@@ -529,7 +546,8 @@ def _task_reference(
 
 def _has_class(name: str) -> bool:
     """Returns whether a leaf lies in a container that is no dict, list or plain tuple."""
-    # Only those containers write every entry of a leaf's path in square brackets.
+    # Only dicts, lists and plain tuples write their entries of a leaf's name in square brackets. The
+    # first entry is skipped, since it is a field of `WorkerState`.
     keys = "".join(f"[{key!r}]" for key in leaves.path_of(name)[1:])
     return not name.endswith(keys)
 
@@ -546,7 +564,7 @@ def _validation_at(position: Position, notes: Mapping[str, Any]) -> EpochMetrics
 
 
 def _as_trained(leaf: Any) -> Any:
-    """Returns a leaf on the host, in the dtype that it had on the devices: float32 for float64."""
+    """Returns a leaf on the host, in the dtype that it had on the devices: 64 bits only with x64."""
     return leaf if leaves.is_key(leaf) else np.asarray(leaf, jnp.result_type(leaf))
 
 
@@ -556,7 +574,8 @@ def _running_mean(first: np.ndarray, others: Iterable[np.ndarray], weights: np.n
     fractions = (weights / weights.sum()).tolist()
     offset = np.zeros(first.shape, wide_dtype)
     for leaf, fraction in zip(others, fractions[1:], strict=True):
-        # Equal values keep their bits, and the infinities of a logit mask give no NaN.
+        # Only the differences from `first` are summed, and only where there are any. So equal values
+        # keep their bits, and the infinities of a logit mask give no NaN.
         differs = leaf != first
         offset += fraction * np.subtract(
             leaf, first, out=np.zeros_like(offset), where=differs, dtype=wide_dtype

@@ -106,8 +106,9 @@ class Backlog:
       known: the keys of all runs that were ever added.
       expected: all runs of the agenda, also those of stages that are yet to be added.
       datasets: the datasets that have been read.
-      kinds: for each checked run, what the runs of its group share, and that group's default size.
-        A run that is not in here must not train yet.
+      kinds: for each checked run, a pair. Its first item is the *kind*, which is equal for runs that
+        can train in one program, and None for a run that trains alone. Its second item is the default
+        size of such a group. A run that is not in here must not train yet.
     """
 
     def __init__(
@@ -214,7 +215,7 @@ class Backlog:
         return set_up(config, dataset, programs)
 
     def awaited(self, run: PlannedRun) -> Download | None:
-        """Returns the download that a run waits for, until that has been collected."""
+        """Returns the download that a run waits for, or None once `collect_downloads` saw it end."""
         download = self._downloads.get((run.config.data.dataset, run.config.data.data_dir))
         return download if self._is_unchecked(run) and download not in self._collected else None
 
@@ -228,7 +229,11 @@ class Backlog:
         return any(download.has_ended for download in set(self._downloads.values()) - self._collected)
 
     def give_up_downloads(self, is_idle: bool) -> None:
-        """At the deadline, fails the runs whose download is in trouble or has kept the process idle."""
+        """At the deadline, fails the runs whose download has failed, or whose last attempt has.
+
+        `is_idle` says that the process had nothing to train when the time ended. Then a download that
+        is merely unfinished fails its runs too.
+        """
         for run in self.missing.values():
             download = self.awaited(run)
             if download is None:
@@ -305,6 +310,7 @@ class Backlog:
             rows.setdefault((run.group, run.name), []).append(run)
         for row_runs in rows.values():
             try:
+                # These runs differ only in their seeds, so one of them is checked for all.
                 setup = self.set_up(row_runs[-1])
                 if row_runs[-1].choice and not setup.has_validation:
                     raise ValueError(
@@ -322,9 +328,12 @@ class Backlog:
                 try:
                     checkpoints = run.checkpoints(self._results)
                     if checkpoints.positions():
-                        with redirected(log, lambda text: None):  # The run warns when it trains.
+                        # The run is restored on trial. Its warnings are shown later, when it trains.
+                        with redirected(log, lambda text: None):
                             restore.latest([Journal(self.set_up(run), checkpoints)])
-                except Exception as error:  # another process may have deleted a checkpoint meanwhile
+                except Exception as error:
+                    # The error does not count if another process trains the run or has finished it,
+                    # since that process may have deleted a checkpoint meanwhile.
                     is_taken = self._claims.is_taken(run.claims(self._results))
                     if not (is_taken or run.has_record(self._results)):
                         errors.append(([run], error))
@@ -342,6 +351,7 @@ class Backlog:
             return
         self._report(Note(f"reading {config.task.name}", is_common=True))
         try:
+            # The first attempt must not download, since that is left to the thread of a `Download`.
             dataset = config.load(may_download=bool(download))
             self.datasets[config.data_key] = dataset, Programs(dataset)
         except Exception as error:

@@ -176,7 +176,8 @@ class Claims:
         try:
             claim = self._take(folder)
         except OSError as error:
-            self._heartbeats.pop(folder, None)  # the holder may have been cut off too
+            # The holder's timeout starts again, since it may have been cut off from the folder too.
+            self._heartbeats.pop(folder, None)
             self._errors[folder] += 1
             max_errors = _TIMEOUT / POLL_INTERVAL if error.errno in _OUTAGE_ERRORS else _ATTEMPTS
             if self._errors[folder] < max_errors:

@@ -205,6 +205,7 @@ def _train_in_jobs(
             return has_failed.is_set() or bool(interrupts.received)
 
         with Interrupts(quiet_console, RESUME_HINT) as interrupts:
+            # The pool draws any bars from the job's events. Without bars, the job prints its own lines.
             sweep_console = quiet_console if draws_bars else job_console
             job_options = options
             if job.trains_one_by_one:

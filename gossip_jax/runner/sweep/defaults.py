@@ -27,7 +27,7 @@ EQUAL_DATA = 1.01
 _OPTIMIZER_SETTINGS = ("optimizer", "learning_rate", "momentum", "clip")
 
 _CountSteps = Callable[[Resolved], int | None]
-"""Returns the length of a run, if it is known."""
+"""`num_steps(config)` returns the steps of a run, or None if they are unknown."""
 
 
 def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
@@ -88,6 +88,7 @@ def require_equal_defaults(table: Table, options: SweepOptions, num_steps: _Coun
         unequal = _unequal_defaults_of_table(table, steps_when_shortened)
     if not unequal:
         return []
+    # This release begins no table with unequal defaults, so such a copy is from an earlier one.
     with contextlib.suppress(KeyError, ValueError):  # The copy has other rows, or there is no copy.
         copy = table_file.read_copy(table_file.copy_path(table, options.out))
         if _unequal_defaults_of_table(copy, steps_in_copy):
@@ -104,20 +105,23 @@ def unequal_defaults(runs: Sequence[tuple[Row, Mapping[str, Any]]]) -> str:
     The outer optimizer of a branch does not count, since it follows that of the parent run.
 
     Args:
-      runs: each row at one of its choices, with any settings in which its stored runs differ from it.
+      runs: each row at one of its choices, with settings that take the place of the row's: those of a
+        stored run, or the defaults that a run will derive or keep. An open default is compared only if
+        it is among them.
     """
     has_protocol_defaults = any(
         row.config.spec.defaults.keys() & _OPTIMIZER_SETTINGS for row, _ in runs
     )
-    # For each setting and task, the label of the first row that gets each value.
+    # For each setting and task, the label of the first row that gets each value. Tasks are told apart
+    # by the text of their defaults.
     labels: dict[tuple[str, str], dict[object, str]] = {}
     for row, stored in runs:
         config = row.config
-        skipped = config.named | config.unused
+        skipped = config.named | config.unused  # A value that the table names is no default.
         if config.spec.defaults.get("momentum") == 0:
-            # The protocol's momentum replaces the optimizer's.
+            # The protocol's momentum replaces the optimizer's, so a 0 there is no real difference.
             skipped |= {"momentum"}
-        compared: list[tuple[str, str]] = []
+        compared: list[tuple[str, str]] = []  # keys of `labels`
         if has_protocol_defaults:
             compared.extend((name, repr(config.task.defaults)) for name in _OPTIMIZER_SETTINGS)
         for name in outer.open_defaults(config):

@@ -65,7 +65,10 @@ class Devices(NamedTuple):
         return self.number // self.per_chip
 
     def best_jobs(self, needs: Needs) -> int:
-        """Returns the largest number of jobs that each get enough devices and memory for any run."""
+        """Returns the largest number of jobs that each get enough devices and memory for any run.
+
+        It is at least 1, and otherwise no more than the number of runs.
+        """
         device_limit = self.chips // math.ceil(needs.devices / self.per_chip)
         memory_limit = memory.host_limit() // max(needs.memory, _MEMORY_OF_A_JOB)
         return max(min(device_limit, memory_limit, needs.runs), 1)
@@ -233,6 +236,9 @@ def _tpu_variables(indices: range) -> dict[str, str]:
 
 
 def _among_visible(variable: str, indices: range) -> str:
-    """Returns these entries of a list of devices that the user or a scheduler may have set."""
+    """Returns the devices at these indices of the list in an environment variable, as in "2,3".
+
+    The user or a scheduler may have set that variable. If it is not set, the indices are the devices.
+    """
     visible = os.environ[variable].split(",") if os.environ.get(variable) else range(indices.stop)
     return ",".join(str(device).strip() for device in visible[indices.start : indices.stop])

@@ -218,8 +218,8 @@ class SweepOptions:
     def _start_step(self, row: Row, parent: Resolved) -> int | None:
         """Returns the step of its parent run at which a row starts, or None for the last step.
 
-        If the flags shorten the parent run, the row may start from its end instead. If the parent run
-        is too short as the table gives it, this raises ValueError.
+        The row starts from the end instead of its step if --epochs is given, or if --steps ends the
+        parent run before that step. Without --steps, a parent run that is too short raises ValueError.
         """
         _, step = split_step(row.config["init_from"])
         parent_steps = parent.training.steps
@@ -267,7 +267,8 @@ class SweepOptions:
         """Returns the folders with the one checkpoint that a row's `init_from` stands for.
 
         The checkpoint of a run outside the table is first copied to OUT/sources, so that all runs start
-        from the same one.
+        from the same one. The name of a parent row is not resolved here: `_run` replaces it by the
+        folder of the parent run with the same seed.
         """
         folders = table.folders_of(row)
         if not folders or table.parent_of(row):
@@ -283,13 +284,13 @@ class SweepOptions:
         return {}
 
     def config_of(self, row: Row) -> Resolved:
-        """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""
+        """Returns the settings of a row with seed 0, at the wanted length. Raises like `Row.run`."""
         return row.run(0, self.epochs, self.train_examples, self.steps, on_nan=self.on_nan)
 
     def placed(self, config: Resolved, **kept: object) -> Resolved:
         """Returns the settings with those flags that change no result, and any `kept` defaults."""
-        # A job may have fewer devices than a row has workers. "auto" allows for that, and still chooses
-        # pmap for the other rows.
+        # With --jobs, pmap becomes "auto", since a job may have fewer devices than a row has workers.
+        # "auto" allows for that, and still chooses pmap for the other rows.
         changed = config.replace(
             backend="auto" if self.backend == "pmap" and self.num_jobs != 1 else self.backend,
             steps_per_launch=self.steps_per_launch,

@@ -66,7 +66,7 @@ class Failure(NamedTuple):
     label: str
     runs: Sequence[Entry]
     cause: str
-    exit_code: int  # 2 for bad input, a file or a lack of memory, else 1
+    exit_code: int  # 2 for bad input, a file or a lack of memory; 128 + N after signal N; else 1
     is_final: bool = False  # whether it would happen on any device
     is_in_training: bool = False  # whether an error in training may have spoilt the devices
 
@@ -238,7 +238,10 @@ class Outlook:
         return text
 
     def _time_left(self) -> tuple[float | None, collections.Counter[str]]:
-        """Returns the seconds left for the runs with an estimate, and counts the others by group."""
+        """Returns the seconds left for the runs with an estimate, and counts the others by group.
+
+        The seconds are None if no missing run has an estimate.
+        """
         seconds_by_key: dict[tuple[str, ...], list[float]] = {}
         for run, seconds in self._seconds.items():
             for key in ((run.group, run.row), (run.group,)):

@@ -70,8 +70,9 @@ class Pool:
     """Keeps a process running for each job, shows their runs, and passes signals on.
 
     Args:
-      work: the function of a job's process. It gets the job, the records of the runs to leave out, and
-        a function for its events. It returns once a run has failed.
+      work: `work(job, skipped, send)` runs in a job's process. `skipped` holds the records of the runs
+        to leave out, and `send(event)` reports to the pool. It returns once no run is left, a run has
+        failed in training, or a signal or the deadline has come.
       jobs: on separate devices.
       outlook: gets all events.
       console: shows them.
@@ -125,10 +126,12 @@ class Pool:
                     process.close()
         if self._request.signal:
             raise Interrupted(self._request.signal, RESUME_HINT)
+        # If another job has done the work, a job's end is only a warning, which `_end` has held back
+        # for a final failure. Otherwise it fails the command; the outlook has those with runs already.
         for job, failure in self._ended.items():
             if failure.is_final and self._is_done:
                 self._say_ended(job, failure)
-            elif not (failure.runs or self._is_done):  # no other job has done its work
+            elif not (failure.runs or self._is_done):
                 self._outlook.add(failure)
 
     def _start(self, job: Job) -> None:
@@ -168,7 +171,7 @@ class Pool:
         match event:
             case Note(text, is_common):
                 self._say(text, is_common)
-            case Failure(runs=[]):
+            case Failure(runs=[]):  # the process itself cannot continue
                 self._end(job, event)
             case Failure(runs=runs):
                 self._skipped.update(run.record for run in runs)
@@ -182,7 +185,11 @@ class Pool:
                 self._outlook.add(event, self._jobs.index(job))
 
     def _note_death(self, job: Job, failure: Failure) -> None:
-        """Notes that a process has died. That may be chance, so its run is tried once more."""
+        """Notes that a process has died, in a group, in a single run or outside any run.
+
+        After a death in a group, the job trains one run at a time. The death of a single run may be
+        chance, so that run is given up only when it happens a second time.
+        """
         if len(failure.runs) > 1:
             job.trains_one_by_one = True
             self._say(f"{failure.warning(job.share.name)}; now training one run at a time there")
@@ -226,7 +233,7 @@ class Pool:
         while self._signals:
             signal_number = self._signals.pop(0)
             is_first = self._request.signal is None
-            if self._request.add(signal_number):
+            if self._request.add(signal_number):  # True if it asks to stop at once
                 lost = "stopped at once: progress since the last checkpoints is lost"
                 raise Failed([Failure("", (), f"{lost}; {RESUME_HINT}", 128 + signal_number)])
             if is_first:

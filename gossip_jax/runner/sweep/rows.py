@@ -120,7 +120,7 @@ def expansions(expand: Settings, row: Settings) -> list[Expansion]:
     lists: list[Expansion] = []
     for entries in _parse_expand(expand):
         settings = entries[0].settings
-        is_size = "protocol" not in settings
+        is_size = "protocol" not in settings  # A list of protocols gives methods.
         replacements = [other for other in row_lists if set(other[0].settings) == set(settings)]
         if replacements:
             replacement = replacements[0]
@@ -150,7 +150,11 @@ def values_of(lists: Sequence[Expansion], entries: Sequence[Entry]) -> Values:
 
 
 def placed(row: Row, lists: Sequence[Expansion], entries: Sequence[Entry]) -> Row:
-    """Returns a row with the variant and the size that one entry of each of its lists gives it."""
+    """Returns a row with the variant and the size that one entry of each of its lists gives it.
+
+    The size is added to those that the row has: entries that do not affect a row all lead to that same
+    row. A variant's entry counts only if the row uses one of its settings.
+    """
     size_entries: list[Entry] = []
     variant_entries: list[Entry] = []
     for expansion, entry in zip(lists, entries, strict=True):
@@ -238,7 +242,7 @@ def _described(values: Values) -> str:
     parts: list[str] = []
     for name, value in values:
         text = " ".join(value) if name == "init_from" else str(value)
-        text = text.removeprefix("<python>:")
+        text = text.removeprefix("<python>:")  # the mark of an object that was passed from Python
         if os.path.isabs(text):
             text = os.path.basename(text)
         short_name = name.rpartition(".")[2]
@@ -332,6 +336,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
 
     configure = functools.cache(functools.partial(_resolve_choice, settings, grid))
     configs = [configure(choice) for choice in _structural_choices(grid)]
+    # A setting need not take effect in every choice, so the one that reads the most is checked.
     require_effect(min(configs, key=lambda config: len(config.unused)))
     expanded_settings = [name.partition(".")[0] for name, _ in expanded]
     return Row(
@@ -350,7 +355,10 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
 
 
 def check_choices(row: Row, import_tasks: bool) -> None:
-    """Raises ValueError if a choice from the grid is not allowed, or makes another kind of task."""
+    """Raises ValueError if a choice from the grid is not allowed, or makes another kind of task.
+
+    The second check runs the user's code, and so is made only with `import_tasks`.
+    """
     configs = [row.at(choice).config for choice in row.choices]
     if not import_tasks:
         return
@@ -468,7 +476,12 @@ def _typed(key: str, value: Any) -> Any:
 
 
 def _argument_text(value: object) -> str:
-    """Returns an argument's text. A string may stand for None or a list, which TOML cannot pass."""
+    """Returns the VALUE of NAME=VALUE for an argument's value in a table's file.
+
+    A string such as "None" or "[1, 2]" stays as it is, and is later parsed: TOML has no None, and a
+    list would be tuned. Text that is a VALUE already stays too. Any other value becomes `Written`, a
+    text that remembers its value.
+    """
     if isinstance(value, keywords.Written | _UnparsedText):
         return value
     if isinstance(value, str) and isinstance(keywords.parse_value(value), tuple | list | dict | None):
@@ -593,6 +606,7 @@ def _warnings(
     if is_own(config["protocol"]):
         names |= ignored & _PROTOCOL_SETTINGS
         shared_args = (f"protocol_args.{name}" for name in _arguments_of(shared, "protocol_args"))
+        # A shared argument that the factory does not accept has not reached the row's settings.
         names |= {name for name in shared_args if value_of(config, name) is None}
     if names:
         yield f"without an effect in this row: {', '.join(sorted(names))}"

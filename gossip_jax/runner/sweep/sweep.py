@@ -65,7 +65,8 @@ class Agenda(NamedTuple):
     is_by_priority: bool = False
     """Whether a run gives way when the data of an earlier one arrives."""
     callback: Callable[..., object] | None = None
-    """The user's callback, as given to `runner.table`. It may end a run."""
+    """The user's `callback(metrics)`, as given to `runner.table`. It ends a run by returning True. It
+    also gets those of the keywords `row`, `seed` and `config` that it takes."""
 
 
 class Sweep:
@@ -124,6 +125,7 @@ class Sweep:
                 old_counts = len(backlog.known), len(backlog.missing)
                 self._go_through_stages()
                 new_counts = len(backlog.known), len(backlog.missing)
+                # After a change the stages are asked again, since a result may make more runs known.
                 has_changed = backlog.has_news or old_counts != new_counts
                 if not (backlog.missing or has_changed):
                     return
@@ -131,6 +133,7 @@ class Sweep:
                 if not is_stopped and (has_changed or self._wait()):
                     continue
                 if time.monotonic() >= self._deadline:
+                    # Unless it had stopped before `_wait`, the process was waiting at the deadline.
                     backlog.give_up_downloads(is_idle=not is_stopped)
                 return
 
@@ -175,7 +178,10 @@ class Sweep:
         return True
 
     def _train_next(self, queue: Iterable[Key]) -> bool:
-        """Trains the first runs that no process holds, and returns whether there were any."""
+        """Trains the first group with runs that no process holds, and returns whether there was one.
+
+        With `is_by_priority`, the group is saved and stopped when the data of an earlier run arrives.
+        """
         backlog = self._backlog
         results = self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
@@ -223,6 +229,7 @@ class Sweep:
             key = run.key if max_size == 1 else (kind, _position(run, self._results))
             compatible_runs.setdefault((max_size, key), []).append(run)
         for (max_size, _), compatible in compatible_runs.items():
+            # The groups get similar sizes, and are small enough that the other jobs get runs too.
             num_groups = max(math.ceil(len(compatible) / max_size), self._jobs)
             group_size = math.ceil(len(compatible) / num_groups)
             for group in itertools.batched(compatible, group_size, strict=False):
@@ -241,7 +248,7 @@ class Sweep:
         if claim is None:
             if self._claims.failure(folder) is None:  # Another process is training it.
                 return None
-        elif exists_on_server(run.record_path(self._results)):
+        elif exists_on_server(run.record_path(self._results)):  # Another process has just finished it.
             claim.finish()
         else:
             return claim
@@ -279,6 +286,7 @@ class Sweep:
                 if isinstance(error, ClaimLost) or not all(run_claims[run].is_held for run in group):
                     self._report(Note(f"{label}: another process has taken it over"))
                 elif len(group) > 1 and (isinstance(error, DoesNotFitError) or is_out_of_memory(error)):
+                    # The runs stay in the backlog, from which `_groups` forms smaller groups.
                     kind, _ = backlog.kinds[group[0].key]
                     self._most_that_fit[kind] = len(group) // 2
                     self._report(Note(f"{label}: the memory is too small; now training fewer at once"))
@@ -401,6 +409,7 @@ def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress
     shutil.rmtree(directory.path, ignore_errors=True)
     directory.make()
     training_checkpoints = journal.checkpoints
+    # From here on the journal saves into the new directory.
     journal.checkpoints = directory.checkpoints
     journal.checkpoints.path.mkdir()
     for position in training_checkpoints.positions():
@@ -415,6 +424,7 @@ def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress
 
 
 def _rename_over_file(folder: Path, file: Path) -> None:
+    """Moves a folder to the name that `ownership.set_aside` has reserved by an empty file."""
     file.unlink()
     folder.rename(file)
 

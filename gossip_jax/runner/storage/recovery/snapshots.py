@@ -31,8 +31,10 @@ def take(journal: Journal, progress: Progress) -> None:
     if not snapshots:
         return
     metadata = _metadata(journal, progress, snapshots.position)
+    # A save in progress reads its arrays from the snapshot, which is about to be overwritten.
     journal.checkpoints.wait_until_read()
     with surviving_aborts():
+        # No process gives up its old snapshot until all have reached the new position.
         journal.setup.engine.processes.barrier(BARRIER)
         snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
 
@@ -83,7 +85,7 @@ def save(snapshots: SnapshotStore, checkpoints: Checkpoints) -> None:
     It needs no other process and no device, deletes nothing, and only warns if it fails.
     """
     position = snapshots.position
-    if not position:
+    if not position:  # there is no complete snapshot, or it is from before the first step
         return
     metadata = snapshots.metadata()
     by_worker = states.split(snapshots.arrays(), metadata["workers"])
