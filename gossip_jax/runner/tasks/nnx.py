@@ -30,10 +30,10 @@ class _Split(NamedTuple):
     """A model's graph, and its variables as four `nnx.State`s."""
 
     graph: Any
-    streams: PyTree
-    params: PyTree
-    frozen: PyTree
-    state: PyTree
+    streams: PyTree  # the keys and counts of its random streams
+    params: PyTree  # the variables that match `wrt`
+    frozen: PyTree  # any other `nnx.Param`
+    state: PyTree  # all remaining variables, such as batch statistics
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,8 +95,9 @@ def parts(
 
     def first_model() -> Any:
         """Returns the model of seed 0, with concrete arrays."""
-        # The model is not traced, since NNX would take a plain array for a static attribute and store
-        # its tracer. `ensure_compile_time_eval` would also fold constants within JAX's lowering.
+        # `eval_context` makes the model eagerly, even while the caller is traced. Otherwise NNX would
+        # take a plain array for a static attribute, and store its tracer in the graph.
+        # `ensure_compile_time_eval` is no substitute: it would also fold constants in JAX's lowering.
         with jax.core.eval_context():
             return make(0)
 
@@ -124,7 +125,8 @@ def parts(
         )
         if not trains:
             model.eval()
-        # `model.train()` would be wrong: parts that make_model has put in evaluation mode stay in it.
+        # Only modes that are still unset become training. `model.train()` would also switch the parts
+        # that make_model has put in evaluation mode, which must stay in it.
         for module, name in _mode_attributes(model):
             if getattr(module, name) is None:
                 setattr(module, name, False)
@@ -151,6 +153,7 @@ def parts(
         # The frozen values are those of the first model, whatever the key. Values that are drawn from
         # the same random numbers, such as copies, must then come from the first model too.
         traced, template = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
+        # The leaves are those of the parameters and the state, followed by the frozen ones.
         leaves = list(jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key))
         num_unfrozen = len(jax.tree.leaves(template[:2]))
         frozen_indices = set(range(num_unfrozen, len(leaves)))
@@ -173,7 +176,7 @@ def parts(
         key: Array,
         trains: bool,
     ) -> tuple[Any, PyTree]:
-        """Calls the loss or the score with the model, and returns its result and the new state."""
+        """Calls `function(model, batch, key)`, the loss or score. Returns its result and the state."""
         model, spare_key = merge(params, state, frozen, key, trains)
         result = keywords.call(function, model, batch, key=spare_key)
         # If make_model has called the model, the state holds sown values, which the function must not
@@ -192,6 +195,7 @@ def parts(
         return result, _values_at(model, shapes().state, unchanged)
 
     def loss_at(step: Array | None, model: PyTree, batch: PyTree, key: Array) -> PyTree:
+        """Calls the user's loss. `step` is None if the loss takes none, or serves as the score."""
         with arguments.naming_unknown(loss, "loss", ("key", "step")):
             return keywords.call(loss, model, batch, key=key, **arguments.of_loss(loss, step))
 
@@ -239,7 +243,7 @@ def parts(
         task_arguments["export"](evaluated(params, state, frozen), folder)
 
     functions: dict[str, Any] = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
-    if not arguments.takes_step(loss):
+    if not arguments.takes_step(loss):  # The trainer does not pass an argument that is already bound.
         functions["loss"] = functools.partial(train, step=None)
     if user_functions["score"] in (None, loss):
         if task_arguments.get("finish") is not None:
@@ -258,7 +262,7 @@ def parts(
 
 
 def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
-    """Returns the streams' keys and counts as `nnx.reseed` sets them, and the next key."""
+    """Returns the streams with new keys and counts of 0, as after `nnx.reseed`, and one unused key."""
     leaves, structure = jax.tree.flatten(streams)
     new_leaves = []
     num_streams = 0
@@ -292,7 +296,11 @@ def _values_at(model: Any, template: PyTree, overrides: Mapping[_Path, Any] | No
 
 
 def _sown_paths(model: Any, before: PyTree) -> set[_Path]:
-    """Returns the paths in an `nnx.State` of the variables that a call has grown or popped."""
+    """Returns the paths of the sown variables among `before`, the model's state from before a call.
+
+    The call has changed the number of their arrays, since `sow` appends one and `nnx.pop` removes all.
+    An `nnx.Intermediate` also counts as sown if the call has changed its shape.
+    """
     from flax import nnx
 
     nodes = dict(nnx.iter_graph(model))

@@ -54,7 +54,10 @@ def files(folder: Path, parents: frozenset[Path] = frozenset()) -> Iterator[Path
 
 
 def locate(path: Path, start_dir: Path | None) -> Path:
-    """Resolves a relative path against the directory in which the run was started, if it is there."""
+    """Resolves a relative path against `start_dir`, the directory in which the run was started.
+
+    The path stays relative if `start_dir` is None, is the current directory, or has no such file.
+    """
     path = Path(os.path.expanduser(path))
     if start_dir is None or os.path.realpath(start_dir) == os.getcwd():
         return path

@@ -24,13 +24,17 @@ FINETUNE = "gossip_jax.finetune.task:finetune"
 class Traits(NamedTuple):
     """What is known of a `--task` without importing it."""
 
-    paths: tuple[str, ...] = ()  # arguments stored as absolute paths, with a checksum, so they may move
-    local: tuple[str, ...] = ()  # arguments that suit a machine, and change no result
-    packs_frozen: bool = False  # its frozen uint16 are bits of bfloat16, and its uint8 are 4-bit codes
-    quantised_by: str = ""  # the flags that make its frozen parameters such codes
+    paths: tuple[str, ...] = ()
+    """Arguments stored as absolute paths. A checksum identifies the files, which may move."""
+    local: tuple[str, ...] = ()
+    """Arguments that only adapt the run to a machine, and change no result."""
+    packs_frozen: bool = False
+    """Whether frozen uint16 arrays hold the bits of bfloat16, and frozen uint8 arrays 4-bit weights."""
+    quantised_by: str = ""
+    """The flags that quantise the frozen parameters to 4 bits, for messages."""
 
 
-_PROVIDED = {
+_PROVIDED = {  # the values of `--task` that come with the package
     FINETUNE: Traits(
         paths=("model", "eval_file", "adapter"),
         local=("remat", "drop"),
@@ -41,7 +45,7 @@ _PROVIDED = {
 
 
 def is_built_in(task: str | None) -> bool:
-    """Returns whether a value of `--task` runs none of a user's code."""
+    """Returns whether a value of `--task` runs none of a user's code. None stands for no `--task`."""
     return task is None or task in _PROVIDED
 
 

@@ -97,9 +97,11 @@ def divide_unequally[T](
     class_order = np.argsort(id_index, kind="stable")
     if shards == "two_pieces":
         piece = np.arange(len(ids)) * 2 * num_workers // len(ids)
+        # The pieces are renumbered at random, and worker w gets the pieces 2 w and 2 w + 1.
         owner[class_order] = random.permutation(2 * num_workers)[piece] // 2
     elif shards == "dirichlet_unequal":
         counts = _dirichlet_counts(np.bincount(id_index), num_workers, alpha, random)
+        # Within class c, the first `counts[c, 0]` examples go to worker 0, the next to worker 1, etc.
         owner[class_order] = np.repeat(
             np.tile(np.arange(num_workers), len(distinct_ids)), counts.ravel()
         )

@@ -16,7 +16,10 @@ from gossip_jax.runner.tasks.task import Task
 
 
 class Reader(enum.IntEnum):
-    """The versions of the code that reads a user's files. Each also has the limits of later ones."""
+    """The versions of the code that reads a user's files. A run keeps the one with which it began.
+
+    Each comment names a limit that the next version removed. A version has the later ones' limits too.
+    """
 
     JSON_OR_TEXT = 1  # reads every file, as JSON or else as plain text
     UNREPAIRED = 2  # reads records as they stand, from all files that a dataset's card may mean
@@ -82,11 +85,11 @@ class TaskSpec:
       reads: the settings that `load` takes.
       uses_data_dir: whether `--data-dir` can have an effect.
       labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
-      groups: `examples -> [n]`, the IDs for `--shards by_group`, or None.
-      stacked: `params -> booleans`, which mark the arrays whose first axis counts layers; or None if
-        the task does not say.
-      outputs_first: `params -> booleans`, which mark the weights of the shape [outputs, inputs, ...];
-        or None if the task does not say.
+      groups: `examples -> [n]`, the IDs for `--shards by_group`. It returns None if there are none.
+      stacked: `params -> booleans`, which mark the arrays whose first axis counts layers. It returns
+        None if the task does not say.
+      outputs_first: `params -> booleans`, which mark the weights of the shape [outputs, inputs, ...].
+        It returns None if the task does not say.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
       import_task: imports a user's task. Only for `--task`.

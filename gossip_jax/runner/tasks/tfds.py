@@ -169,6 +169,7 @@ def _tf_records(file: Path) -> Iterator[bytes]:
     file_bytes = file.stat().st_size
     with file.open("rb") as stream:
         while header := stream.read(12):
+            # A header that is cut short is padded, and then fails the check below.
             (length,) = struct.unpack_from("<Q", header.ljust(12))
             if stream.tell() + length + 4 > file_bytes:
                 raise ValueError(f"{file.name} ends within a record")

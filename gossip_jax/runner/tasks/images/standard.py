@@ -78,7 +78,10 @@ class _File(NamedTuple):
 
 
 def find(dataset: str, data_dir: Path) -> Path | None:
-    """Returns the archive or the folder with most of a dataset's files. It may be `data_dir` itself."""
+    """Returns the archive or the folder with the most of a dataset's files, or None if there are none.
+
+    The folder may be `data_dir` itself. In a tie, the order of `_FOLDERS` and `_CIFAR_PLACES` decides.
+    """
     is_cifar = dataset == "cifar10"
     files_by_split = _BATCHES if is_cifar else IDX
     names = list(chain(*files_by_split.values()))
@@ -248,7 +251,8 @@ class _Call:
 class _Unpickler(pickle._Unpickler):
     """Loads plain values, and `_Call`s in place of arrays. It refuses any other class or function.
 
-    The base is the Python version, since the C version allocates as much as a damaged index says.
+    The base is pickle's Python implementation. The C implementation holds the memo in an array, so one
+    damaged index into the memo can make it allocate gigabytes.
     """
 
     def find_class(self, module: str, name: str) -> type[_Call]:
@@ -277,9 +281,9 @@ def _array(value: object) -> np.ndarray:
     match value:
         case list() if all(type(item) is int for item in value):
             return np.array(value, np.int64)
-        case _Call(state=(_, tuple(shape), dtype, is_fortran, content)):
+        case _Call(state=(_, tuple(shape), dtype, is_fortran, content)):  # as `ndarray.__setstate__`
             pass
-        case _Call(arguments=(content, dtype, tuple(shape), order)):  # protocol 5
+        case _Call(arguments=(content, dtype, tuple(shape), order)):  # `_frombuffer`, in protocol 5
             is_fortran = order == "F"
         case _:
             raise TypeError("not an array")
@@ -292,7 +296,9 @@ def _bytes(content: object) -> bytes:
     match content:
         case bytes() | bytearray():
             return bytes(content)
-        case str(text) | _Call(arguments=(str(text), "latin1")):  # Python 2, or 3 with protocol 2
+        # Bytes that Python 2 pickled are loaded as a string. With protocol 2, Python 3 pickles bytes as
+        # the call `_codecs.encode(text, "latin1")`.
+        case str(text) | _Call(arguments=(str(text), "latin1")):
             return text.encode("latin1", "replace")
     return b""
 
@@ -300,7 +306,7 @@ def _bytes(content: object) -> bytes:
 def _integer_dtype(dtype: object) -> np.dtype:
     """Rebuilds an integer dtype from the `_Call` that stands for it, or raises TypeError."""
     match dtype:
-        case _Call(arguments=(str(code), *_), state=(_, str(byte_order), *_)):
-            if re.fullmatch(r"[<>|][iu][1248]", byte_order + code):
-                return np.dtype(byte_order + code)
+        case _Call(arguments=(str(type_code), *_), state=(_, str(byte_order), *_)):
+            if re.fullmatch(r"[<>|][iu][1248]", byte_order + type_code):
+                return np.dtype(byte_order + type_code)
     raise TypeError("not integers")

@@ -17,7 +17,7 @@ _MAX_BATCH_ROWS = 256
 
 
 def records(member: containers.Member) -> Iterator[tuple[str, object]]:
-    """Yields each row's place, for messages, and a dict like that of the same record in JSON.
+    """Yields each row's place, such as "a.parquet, record 3", and the row as JSON would give it.
 
     Raises:
       ValueError: the file is damaged or past a limit.
@@ -76,12 +76,12 @@ def _batches(file: pa.NativeFile) -> Iterator[pa.RecordBatch]:
 
 
 def _values(column: pa.Array) -> list[object]:
-    """Returns a column as the Python values that JSON would give."""
+    """Returns a column as the Python values that JSON would give. Dates and times become None."""
     arrow_type = column.type
     if pa.types.is_temporal(arrow_type):  # times are never text, and some have no Python value
         return [None] * len(column)
     values = column.to_pylist()
-    if arrow_type.num_fields or isinstance(arrow_type, pa.JsonType):
+    if arrow_type.num_fields or isinstance(arrow_type, pa.JsonType):  # only nested types have fields
         return [_as_in_json(value, arrow_type) for value in values]
     return values
 
@@ -99,7 +99,7 @@ def _as_in_json(value: object, arrow_type: pa.DataType) -> object:
         }
     if isinstance(value, list) and isinstance(arrow_type, pa.MapType):
         return {key: _as_in_json(item, arrow_type.item_type) for key, item in value}
-    if isinstance(value, list) and arrow_type.num_fields == 1:
+    if isinstance(value, list) and arrow_type.num_fields == 1:  # a list type; its field is the item
         return [_as_in_json(item, arrow_type.field(0).type) for item in value]
     if isinstance(value, str) and isinstance(arrow_type, pa.JsonType):
         return json.loads(value)

@@ -40,11 +40,11 @@ class Member(NamedTuple):
     chunks: Iterator[bytes]
     is_alone: bool  # False inside a folder or an archive
     split: str  # train, validation or test
-    file: Path | None = None  # the same bytes on disk, if they are there
+    file: Path | None = None  # the same bytes on disk; None for a pipe, or if they had to be unpacked
 
 
 Choose = Callable[[str, Sequence[str]], Mapping[str, str]]
-"""Maps the name of an archive and the names of its files to the split of each file to read."""
+"""`(archive's name, names of its files) -> {name: split}`, for those of the files that are read."""
 
 
 @dataclasses.dataclass
@@ -71,8 +71,9 @@ def members(file: Path, choose: Choose, split: str | None = None) -> Iterator[Me
 
     Args:
       file: the file.
-      choose: selects the files of an archive. All files of a held-out archive are held out.
-      split: the split of the file, if it is part of a folder.
+      choose: selects the files of an archive, and gives their splits. If the archive itself belongs to
+        the validation or test split, all of them belong to that split instead.
+      split: the split of a file that is part of a folder; None for a file that was named by itself.
 
     Raises:
       ValueError: a file is damaged, encrypted or past a limit.
@@ -117,7 +118,7 @@ def _unpack(
         opened = xopen(stream, "rb", threads=0)  # pyright: ignore[reportArgumentType, reportCallIssue]
     with opened, contextlib.ExitStack() as stack:
         chunks = _chunks(opened, member.name)
-        is_compressed = opened is not stream
+        is_compressed = opened is not stream  # xopen returns an uncompressed stream as it is
         if depth or is_compressed:
             chunks = budget.counted(chunks)
             member = member._replace(file=None)
@@ -128,14 +129,17 @@ def _unpack(
             return
         if depth == MAX_NESTING:
             raise ValueError(f"{member.name} is packed more than {depth} times, which is the limit")
-        if member.file is None:  # members are read in sorted order, which needs random access
+        # The archive's files are read in sorted order, which needs random access. So an archive that is
+        # not on disk as it is gets copied there.
+        if member.file is None:
             stream = stack.enter_context(tempfile.TemporaryFile())
             stream.writelines(chunks)
         stream.seek(0)
         with _damage_reported(member.name):
             entries = _entries(stream, is_zip=head.startswith(_ZIP))
         if _OFFICE_MEMBERS & entries.keys():
-            yield member._replace(chunks=iter([head]))  # the caller finds that it is binary
+            # An office document is not unpacked. Its first chunk shows the caller that it is binary.
+            yield member._replace(chunks=iter([head]))
             return
         budget.require(sum(size for size, _ in entries.values()))
         visible = [name for name in entries if not paths.is_hidden(PurePosixPath(name))]

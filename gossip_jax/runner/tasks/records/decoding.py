@@ -21,7 +21,7 @@ class NotTextError(ValueError):
 
 
 def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator[str]:
-    """Yields a file's text without its byte order mark, with CRLF (or CR alone) turned into LF.
+    """Yields a file's text without its byte order mark, and with its line endings turned into LF.
 
     Args:
       chunks: the file's bytes.
@@ -33,7 +33,8 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
       ValueError: the file is not valid in that encoding. `NotTextError` if it is binary.
     """
     pending_cr = ""
-    ends_lines_with_cr = None  # The first text decides whether a CR alone ends a line.
+    # Whether a CR alone ends a line: it does if the first text has CR but no LF. None before that text.
+    ends_lines_with_cr = None
     for text in _characters(chunks, name, encoding or "utf-8"):
         if not text:
             continue
@@ -52,7 +53,7 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
 
 
 def is_plain(sample: bytes) -> bool:
-    """Whether a piece of a file is UTF-8 without a byte order mark, and has LF line endings."""
+    """Whether a piece of a file is UTF-8 without a byte order mark, with at most one CR for two LFs."""
     try:
         text = codecs.getincrementaldecoder("utf-8")().decode(sample)  # its end may cut a character
     except UnicodeDecodeError:
@@ -91,7 +92,9 @@ def _characters(chunks: Iterator[bytes], name: str, requested: str) -> Iterator[
         offset += len(chunk)
         try:
             yield decoder.decode(chunk, final=not chunk)
-        except UnicodeDecodeError as error:  # `error.object` ends where the chunk ends
+        except UnicodeDecodeError as error:
+            # `error.start` counts within `error.object`, which ends at `offset`. That object may begin
+            # before this chunk, with the bytes of an incomplete character.
             raise ValueError(
                 f"{name} is not valid {encoding} at byte {offset - len(error.object) + error.start:,} "
                 f"({error.reason}); {advice}, such as cp1252. If only a few characters are damaged, "

@@ -49,7 +49,8 @@ def records(
       pieces: the file's characters, with LF line endings.
       name: the file's name, for messages.
       known: names of columns in lower case, by which the header is told from a title above it.
-      strips: whether to drop the spaces around cells, if one follows each delimiter of the header.
+      strips: whether to drop the spaces around cells in a *padded* file, one in which a space follows
+        each delimiter of the header.
 
     Raises:
       ValueError: there is no header, or a row is damaged or too long.
@@ -98,7 +99,12 @@ def _is_identifier(cell: str) -> bool:
 def _dialect(
     sample: str, delimiter: str, known: Collection[str], is_padded: bool = False
 ) -> _Dialect | None:
-    """Finds the header, and how well the rows fit it, if this is the delimiter."""
+    """Finds the header, and how well the rows fit it, assuming that this is the delimiter.
+
+    The header is the first of the top rows that has a cell in `known`, or else the first full row.
+    Returns None if there is neither, or if `is_padded` is assumed but the header is not padded.
+    """
+    # `csv` would refuse a stray CR within a line. A space in its place leaves the offsets unchanged.
     stream = io.StringIO(sample.replace("\r", " "))
     reader = csv.reader(stream, delimiter=delimiter, skipinitialspace=is_padded)
     rows: list[_Row] = []
@@ -111,15 +117,18 @@ def _dialect(
     usual_width = max(widths, key=lambda width: widths[width], default=0)
 
     def is_full(row: _Row) -> bool:
-        # A spreadsheet pads its title with empty cells; a data frame's index column has no name.
+        """Whether a row has the usual width, and is not a title that is padded with empty cells."""
+        # A title is in the first cell. A header may leave it empty, for a data frame's unnamed index.
         return len(row.cells) == usual_width and (usual_width == 1 or any(row.cells[1:]))
 
     top_rows = rows[:_MAX_TITLE_ROWS]
     full_rows = [row for row in top_rows if is_full(row)]
     named_rows = [row for row in top_rows if any(cell.lower() in known for cell in row.cells)]
+    # Below another full row, a known name may be a mere value in a row of data. So that row is the
+    # header only if all its cells look like names of columns.
     if named_rows and named_rows[0] in full_rows[1:]:
         has_only_names = all(_COLUMN_NAME.fullmatch(cell) for cell in named_rows[0].cells)
-        if not has_only_names:  # it is a row of data, in which a value resembles a column's name
+        if not has_only_names:
             named_rows = []
     candidates = named_rows or full_rows
     if not candidates:
@@ -128,7 +137,8 @@ def _dialect(
     if is_padded and not _has_padded_delimiters(sample[: header.end], delimiter):
         return None
     width = len(header.cells)
-    # A single column fits any text, so it wins only against a delimiter that fits few rows.
+    # A single column would fit any text perfectly. With a fixed fit of 0.5, it loses to any delimiter
+    # that fits more than half of the rows.
     fit = widths[width] / len(rows) if width > 1 else 0.5
     return _Dialect(
         delimiter, header.cells, header.number, header.end, bool(named_rows), fit, is_padded
@@ -155,7 +165,10 @@ def _strip_cells(path: str, delimiter: str) -> None:
 
 
 def _is_quoted(path: str, delimiter: str) -> bool:
-    """Whether quotation marks quote cells. In many TSV files they do not, although cells have them."""
+    """Whether quotation marks enclose cells, and are not ordinary characters, as in many TSV files.
+
+    That is assumed for other delimiters. With tabs, the whole file must be valid with such quoting.
+    """
     if delimiter != "\t":
         return True
     with open(path, encoding="utf-8", newline="") as file:

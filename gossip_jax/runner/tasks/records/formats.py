@@ -80,7 +80,9 @@ class Format(NamedTuple):
     """What a file's records are, and the field that holds each part of one."""
 
     name: str
-    fields: Mapping[str, str]  # by part; for text, each field is its own part
+    # The field of each part. Text has no parts, so each of its fields maps to itself. The mapping is
+    # empty if the rows are bare strings.
+    fields: Mapping[str, str]
     optional: tuple[str, ...] = ()  # parts that any record may have, under their usual names
 
     def fields_among(self, keys: Iterable[str]) -> dict[str, str]:
@@ -99,7 +101,10 @@ class Format(NamedTuple):
         return {key: value for key, value in row.items() if key not in used_fields}
 
     def overridden(self, row: Mapping[str, object], chat: Chat) -> dict[str, object]:
-        """Returns the fields of a row whose text its chat lacks, as when it has a system turn too."""
+        """Returns a row's system and input fields if their text did not reach `chat`, its record.
+
+        For example, `convert` ignores the system field of a row whose chat already has a system turn.
+        """
         if self.name != CHAT:
             return {}
         fields = self.fields_among(row)
@@ -174,6 +179,8 @@ def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: boo
     if not any(isinstance(row, dict) for _, row in rows):
         return Format(TEXT, {})
     string_fields = [key for key in columns if any(isinstance(value, str) for value in columns[key])]
+    # A field that is null throughout the sample is a candidate too. It is used only if no field holds
+    # a string.
     text_field = _first_key(
         _TEXT_FIELDS, [key for key in columns if key in string_fields or not columns[key]]
     )
@@ -263,7 +270,11 @@ def convert(format: Format, place: str, row: object) -> Record | None:
         return str(value)
 
     def chat(part: str, role: str) -> list[Message]:
-        """Returns the turns in a part of the record. A string becomes one turn of `role`."""
+        """Returns the turns in a part of the record.
+
+        A string becomes one turn of `role`, and the user's string is followed by the part "input". The
+        part "messages" always holds turns, and ignores `role`.
+        """
         if part == "messages" or (format.name == CHAT and turns.is_chat(parts.get(part))):
             return turns.messages(parts[part], place)
         paragraphs = [text(part)]
@@ -282,6 +293,7 @@ def convert(format: Format, place: str, row: object) -> Record | None:
         answer_turns = chat("assistant", "assistant")
     if "system" in parts and not any(turn["role"] == "system" for turn in prompt_turns + answer_turns):
         prompt_turns = chat("system", "system") + prompt_turns
+    # The assistant's turns in a chat's prompt are not learnt. Those of an instruction's history are.
     first_answer = len(prompt_turns) if format.name == CHAT else 0
     return Chat(place, prompt_turns + answer_turns, _variables(parts, place), first_answer)
 
@@ -303,6 +315,7 @@ def _dialogue_format(
         messages = chat_fields[0]
     if messages is not None:
         return Format(CHAT, {"messages": messages}, _CHAT_PARTS)
+    # A second question or answer makes the format ambiguous. "input" may accompany a question.
     rivals = [key for key in filled_fields if key.lower() in {*_QUESTIONS, *_ANSWERS} - {"input"}]
     if question is None or answer is None or set(rivals) - {question, answer}:
         return None
@@ -311,13 +324,19 @@ def _dialogue_format(
         return Format(CHAT, fields, _CHAT_PARTS)
     if (question.lower(), answer.lower()) == ("prompt", "completion"):
         return Format(COMPLETION, fields)
-    if has_text and question.lower() != "instruction":  # Alpaca's text only repeats its other fields
+    # A text field competes with the question and answer. The exception is Alpaca's format, known by its
+    # field "instruction", in which the text only repeats the other fields.
+    if has_text and question.lower() != "instruction":
         return None
     return Format(INSTRUCTION, fields, tuple(_OPTIONAL_FIELDS))
 
 
 def _named_format(field: str, columns: Mapping[str, object], chat_fields: Sequence[str]) -> Format:
-    """Returns the format that a value of `--text-field` names."""
+    """Returns the format that `field`, a value of `--text-field`, names.
+
+    The value is one field of turns or of text, several fields of text separated by commas, or pairs
+    such as user=FIELD,assistant=FIELD. `chat_fields` names the columns that hold turns.
+    """
     if field in chat_fields:
         return Format(CHAT, {"messages": field}, _CHAT_PARTS)
     if field in columns:

@@ -27,7 +27,11 @@ Kind = Literal["model", "dataset"]
 
 
 def parsed_name(path: Path) -> re.Match[str] | None:
-    """Returns the parts of OWNER/NAME[@REVISION][/PART]; None for a local path, even if mistyped."""
+    """Returns the parts of OWNER/NAME[@REVISION][/PART], or None for a local path.
+
+    A path need not exist to count as local, since it may be mistyped. It is enough that its first
+    component exists or, without the prefix hf://, that NAME has the extension of a data file.
+    """
     match = _NAME.fullmatch(path.as_posix())
     if match is None or ".." in path.parts or os.path.lexists(path.parts[0]):
         return None
@@ -47,7 +51,10 @@ def pinned(path: Path) -> Path:
 
 
 def is_pinned_as(stored: Path | str | None, given: Path | str | None) -> bool:
-    """Whether `stored` names a commit of the dataset that `given` names without one."""
+    """Whether `stored` names a commit of the dataset that `given` names without one.
+
+    `given` may name a branch or a tag, which is ignored.
+    """
     name, num_commits = re.subn(r"@[0-9a-f]{40}\b", "", str(stored))
     return bool(num_commits) and name == re.sub(r"@(?![0-9a-f]{40})[^/]+", "", str(given))
 
@@ -80,7 +87,11 @@ def locate(path: Path, train_split: str | None = None) -> Path:
 
 
 def _data_patterns(configuration: layout.Configuration, train_split: str | None) -> list[str]:
-    """Returns the patterns of the files to download. In the Hub's patterns, any * crosses folders."""
+    """Returns the patterns of the files to download. In the Hub's patterns, any * crosses folders.
+
+    They are the card's patterns for the used splits, or else match data files by their extensions.
+    If `train_split` is None, all splits count as used.
+    """
     declared_splits = [split for split, _ in configuration.patterns]
     used_splits = (
         layout.roles(declared_splits, train_split)

@@ -62,6 +62,7 @@ def unwrapped(
         if isinstance(row, dict) and not _is_record(row, known):
             wrapper = row
     # A list counts if it holds over 1% of the text. The row is a wrapper if such lists hold most of it.
+    # "history" and "tools" never count, since they are parts of a single record.
     total_size = _text_size(wrapper)
     list_sizes = {key: _text_size(value) for key, value in wrapper.items() if _are_records(value)}
     large_keys = [
@@ -114,6 +115,7 @@ def records(pieces: Iterator[str], name: str) -> Iterator[tuple[str, object]]:
     start = first_line.strip()
     # A list of turns is a record if another line follows. Alone, it is an array of records.
     second = list(itertools.islice(numbered, 1)) if starts_with_turns(start) else []
+    # An object that continues on the next line is no JSON Lines, so the whole file is one value.
     is_unfinished = start.startswith("{") and start.endswith(("{", "[", ","))
     is_one_value = is_unfinished or (start.startswith("[") and not second)
     if is_one_value:

@@ -72,7 +72,7 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
 
     Args:
       names: paths relative to the folder or archive, with forward slashes.
-      chosen: the word in the names of the files to train on; "" for the usual ones.
+      chosen: the word in the names of the files to train on; "" or `ANY` for the usual ones.
 
     Raises:
       ValueError: no file has that word.
@@ -88,15 +88,20 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
     record_files = {name for name in names if suffix(name) in RECORD_SUFFIXES}
     train_files = {name for name, split in named.items() if split == TRAIN}
     is_mostly_named = 2 * len(named) > sum(_may_be_data(name) for name in names)
+    # The names alone decide if a training file holds records, or if most files name their split and
+    # there are both training and held-out files.
     if train_files & record_files or (0 < len(train_files) < len(named) and is_mostly_named):
         return named
-    # Without a training file, "the-test.txt" is more likely a story than a split.
+    # Otherwise all files are for training, except held-out files of records and those named exactly as
+    # a split, such as test.txt. "the-test.txt" is more likely a story than a split.
     held_out = {
         name: split
         for name, split in named.items()
         if name in record_files or PurePosixPath(name).name.lower().partition(".")[0] in _SPLIT_WORDS
     }
     num_notes = sum(suffix(name) in _NOTE_SUFFIXES for name in names)
+    # Files such as notes and scripts are data only if there are no records, or the notes outnumber
+    # the files of records by more than three.
     is_prose = not record_files or num_notes > len(record_files) + 3
     return {name: held_out.get(name, TRAIN) for name in names if is_prose or _may_be_data(name)}
 
@@ -118,12 +123,18 @@ def _splits_with_chosen(names: Sequence[str], chosen: str) -> dict[str, str]:
 def roles(declared: Sequence[str], chosen: str = "") -> dict[str, str]:
     """Returns the role (training, validation or test) of each of a card's splits that gets one.
 
+    Args:
+      declared: the names of the card's splits.
+      chosen: the split to train on. With "", that is "train", or else a split such as train_sft, or
+        else one whose name suggests no role. `ANY` is like "", but accepts none or several of them.
+
     Raises:
       ValueError: there is no split `chosen`; or that is "", and several could be trained on.
     """
     usual_roles = {name: _named_split(name) for name in declared}
 
     def names_of(role: str | None) -> list[str]:
+        """Returns the splits whose names suggest this role; for None, those that suggest no role."""
         return [name for name in usual_roles if usual_roles[name] == role]
 
     candidates = [name for name in usual_roles if name == (chosen or TRAIN)]
@@ -150,7 +161,10 @@ def roles(declared: Sequence[str], chosen: str = "") -> dict[str, str]:
 def declared_splits(
     names: Sequence[str], patterns: Sequence[tuple[str, str]], matches: Callable[[str, str], bool]
 ) -> dict[str, str]:
-    """Returns the role of each data file, from the (split, glob pattern) pairs of a dataset's card."""
+    """Returns the role of each data file, from the (split, glob pattern) pairs of a dataset's card.
+
+    `matches(name, pattern)` says whether a file matches a pattern. Files without a role are left out.
+    """
     candidates: dict[str, set[str | None]] = {}  # None stands for a split with an unusual name
     for name in names:
         matched = [split for split, pattern in patterns if matches(name, pattern)]
@@ -172,6 +186,7 @@ def matches(name: str, pattern: str) -> bool:
     parts = PurePosixPath(name).parts
     matched_lengths = {0}  # the numbers of leading parts that the pattern so far can match
     for piece in PurePosixPath(pattern).parts:
+        # ** skips any number of parts. A piece such as **.json must then also match the next part.
         if "**" in piece and matched_lengths:
             matched_lengths = set(range(min(matched_lengths), len(parts) + 1))
         if piece != "**":
@@ -190,6 +205,7 @@ def matches_loosely(name: str, pattern: str) -> bool:
 
 
 def _is_metadata(name: str) -> bool:
+    """Whether a file's name marks it as a card, a licence, a tool's metadata or a binary file."""
     base = PurePosixPath(name).name.lower()
     extension = suffix(name)
     if extension in RECORD_SUFFIXES:
@@ -202,7 +218,10 @@ def _may_be_data(name: str) -> bool:
 
 
 def _named_split(name: str) -> str | None:
-    """Returns the split of a folder such as test/, or else of the last part of a path that has one."""
+    """Returns the role that a path, or the name of a card's split, suggests; None if it suggests none.
+
+    The first part that is exactly a word such as "test" decides, or else the last that contains one.
+    """
     parts = PurePosixPath(name).parts
     exact_parts = [part for part in parts if part.lower() in _SPLIT_WORDS]
     for part in (*exact_parts, *reversed(parts)):
@@ -214,7 +233,10 @@ def _named_split(name: str) -> str | None:
 
 
 def _prevailing_split(candidates: set[str | None]) -> str | None:
-    """Returns the split of a file that belongs to several. What may be held out is not trained on."""
+    """Returns the split of a file that belongs to several, or None if it belongs to none.
+
+    Test and validation prevail, so that no file that may be held out is trained on.
+    """
     for split in (TEST, VALIDATION, TRAIN):
         if split in candidates:
             return split
@@ -283,7 +305,11 @@ def card_splits(folder: Path, names: Sequence[str], train: str) -> dict[str, str
 
 
 def _default_among(configurations: list[Configuration], dataset: str) -> Configuration:
-    """Returns the default configuration, or the only one. Raises ValueError if there are several."""
+    """Returns the default configuration, or the only one; if there is none, that of all files.
+
+    Raises:
+      ValueError: there are several, and none is the default.
+    """
     for configuration in configurations:
         if configuration.is_default:
             return configuration

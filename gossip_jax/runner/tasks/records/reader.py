@@ -93,8 +93,8 @@ class Reading:
     """What was read, filled in as the records are consumed. It holds only JSON values."""
 
     files: list[str] = dataclasses.field(default_factory=list)
-    other_splits: dict[str, list[str]] = dataclasses.field(default_factory=dict)
-    left_out: list[str] = dataclasses.field(default_factory=list)
+    other_splits: dict[str, list[str]] = dataclasses.field(default_factory=dict)  # their files
+    left_out: list[str] = dataclasses.field(default_factory=list)  # binary files, and those of no split
     formats: list[str] = dataclasses.field(default_factory=list)
     records: int = 0
     empty: int = 0  # this includes the unwanted records
@@ -189,10 +189,14 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
     """Yields the data files of all splits, and notes the other files in `reading`."""
 
     def choose(place: str, names: Sequence[str], folder: Path | None = None) -> dict[str, str]:
-        """Returns the split of each file to read in `place`: an archive, or else `folder`."""
+        """Returns the split of each file to read in `folder` or, if that is None, in an archive.
+
+        `place` is the name of that folder or archive.
+        """
         if source.is_json_or_text:
             return dict.fromkeys(names, layout.TRAIN)
         if folder is None:
+            # In a folder, `train_split` has already chosen the archive, and does not apply inside it.
             chosen = layout.splits(names, "" if source.path.is_dir() else source.train_split)
         elif source.is_literal:
             patterns = layout.default_configuration(folder, place).patterns
@@ -244,6 +248,8 @@ def _open(
         head = next(pieces, "")
         pieces = itertools.chain([head], pieces)
         known_fields = formats.known_fields(source.field)
+        # With `--text-field`, a single file holds records, whatever its name. It is taken for a table
+        # unless it is named or begins like JSON.
         has_fields = source.field is not None and member.is_alone
         is_json = json_lines.is_json(name, head) or (
             should_repair and json_lines.starts_with_turns(head)
@@ -312,6 +318,7 @@ def _repaired(value: object, place: str, field: str | None) -> object:
         value = {"messages": value}
     if not isinstance(value, dict):
         return value
+    # None stands for all fields.
     fields_to_repair = None if field is None else {"system", *formats.known_fields(field)}
     row = dict(value)
     for key, content in value.items():
@@ -351,6 +358,7 @@ def _repaired_field(value: object, place: str) -> object:
             if turns.is_chat(with_commas):
                 value = with_commas
             elif isinstance(with_commas, str) and re.search(f"{quote}(role|from){quote}", value):
+                # The text names a speaker, but `parsed` has failed on it and returned it as a string.
                 raise ValueError(
                     f"{place} holds turns that cannot be parsed; save the chats as JSON Lines"
                 )
@@ -364,7 +372,8 @@ def _repaired_field(value: object, place: str) -> object:
 def _repaired_turn(original: object) -> object:
     """Gathers a turn's tool calls and reasoning under their usual keys, and drops missing values.
 
-    A turn that is not to be learnt gets the weight 0.
+    A turn gets the weight 0, and so is not learnt, if it is marked as unwanted, or if its content is
+    missing and it calls no tool.
     """
     if not isinstance(original, dict):
         return original

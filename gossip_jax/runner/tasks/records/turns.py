@@ -50,7 +50,7 @@ def texts(value: object) -> Iterator[str]:
 
 
 def is_chat(value: object) -> bool:
-    """Whether a value is a list of turns."""
+    """Whether a value is a list of turns, or such a list as text. Only its first item is checked."""
     if isinstance(value, str) and not value.lstrip().startswith("["):
         return False
     turn = _first_turn(value)
@@ -81,6 +81,8 @@ def has_known_role(value: object) -> bool:
 
 def messages(value: object, place: str) -> list[Message]:
     """Returns turns that each have a role and a string as content. Their other keys are preserved.
+
+    The content of a tool's result may also stay structured.
 
     Raises:
       ValueError: the value is not a list of turns of text.

@@ -31,7 +31,8 @@ class Unused:
     """The text in unused fields, as numbers of records by field. It holds only JSON values.
 
     Attributes:
-      words: the records in which the field holds words that the used fields do not.
+      words: the records in which the field holds words that the used fields do not. A field that is
+        named like a label counts only where `prose` or `certain` counts it too.
       prose: the records among `words` in which the words are a sentence, or are long.
       certain: the records among `words` in which the field is too long for metadata, or is named as a
         passage.
@@ -62,7 +63,10 @@ class Unused:
                 _count(self.certain, key)
 
     def passages(self) -> dict[str, int]:
-        """Returns the number of records for each field that holds more than metadata."""
+        """Returns the number of records with words, for each field that holds more than metadata.
+
+        Such a field is `certain` in any record, or is `prose` in most of its records with words.
+        """
         mostly_prose = {
             key: count for key, count in self.prose.items() if 2 * count > self.words.get(key, 0)
         }
@@ -82,6 +86,8 @@ def _repeats(text: str, used_texts: Sequence[str]) -> bool:
     """Whether a text is part of a used one, or is the used texts in a prompt template."""
     if any(text in used for used in used_texts):
         return True
+    # A filled template contains the two longest used texts, such as a question and its answer, and
+    # is not much longer than all of them.
     longest = heapq.nlargest(2, (used for used in used_texts if used), key=len)
     is_short = len(text) < 2 * sum(map(len, used_texts)) + _PASSAGE_CHARACTERS
     return len(longest) == 2 and is_short and all(used in text for used in longest)

@@ -78,7 +78,8 @@ def from_path(
       encoding: the encoding of files without a byte order mark, or `RAW`. Default: UTF-8.
       field: the fields of records that hold the text, as `--text-field` names them. Default: detected.
       version: the version of `Reader`. `PARTIAL` leaves out the validation and test files.
-      most: the number of bytes that fit in memory, if all of the text is wanted.
+      most: the number of bytes that fit in memory; a longer text is refused. None, for no limit, if
+        only a part of the text will be used.
 
     Raises:
       ValueError: it is no text, or is damaged, ambiguous or past a limit.
@@ -133,6 +134,7 @@ def from_path(
     held_out: list[Corpus] = []
     if version > Reader.PARTIAL and not is_pipe:
         for split in (VALIDATION, TEST):
+            # The split's files are removed from `reading`, so that they are not reported as left out.
             if not reading.other_splits.pop(split, None):
                 continue
             with contextlib.suppress(EmptySplitError):
@@ -262,8 +264,9 @@ def read(
 ) -> Iterator[bytes]:
     """Yields the documents of a split as UTF-8, in chunks of whole characters of about 1 MiB.
 
-    Each document starts on a new line, and each record ends with a newline. The arguments and errors
-    are those of `records.reader`.
+    Each document starts on a new line, and each record ends with a newline. Rows are never repaired, so
+    any `version` after `Reader.UNREPAIRED` reads like that one. The arguments are those of
+    `reader.Source`, and `reading` and the errors are those of `reader.read`.
     """
     pending: list[str] = []
     pending_length = 0

@@ -57,7 +57,7 @@ def language(
     Args:
       dataset: unused, since the vocabulary is always the 256 bytes.
       context: the context length, in bytes.
-      layers: the number of blocks.
+      layers: the number of transformer layers.
       features: the embedding size.
       dtype: the dtype of the matrix products in training.
     """
@@ -190,6 +190,7 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
         )
     blocks = np.linspace(0, num_blocks - 1, num_used_blocks).astype(int)
     content = corpus.pieces(blocks * block_bytes, block_bytes + 1)
+    # uint8 [used blocks, _BLOCK, context + 1]. A window's last byte is the first of the next window.
     windows = np.lib.stride_tricks.sliding_window_view(content, context + 1, axis=1)[:, ::context]
     indices = np.arange(num_used_blocks * _BLOCK).reshape(num_used_blocks, _BLOCK)
     # Of every `period` blocks, one is for validation and one for testing.
