@@ -59,19 +59,24 @@ def on_route(graph: Graph, route: RouteIndex = EVERY_ROUTE) -> Edges:
 
 
 def candidates(round: Round) -> Edges:
-    """Returns a vector of edges that holds each contact of a round once in each of its directions.
+    """Returns a vector of edges that holds, once, each edge on which a worker receives in a round.
 
-    Its length is known at compile time, so it also holds edges for which `is_contact` is false.
+    Its length is known at compile time, so it also holds edges for which `is_contact` is false. In a
+    peer round, each contact has an edge in both directions, and all other edges lead from a worker to
+    itself.
     """
     graph = round.graph
     if round.peer is not None:
         workers = jnp.arange(graph.num_workers, dtype=jnp.int32)
         peers = peer_or_self(round)
-        # Two workers that picked each other have one contact, whose edges are both in the first half.
+        # The first W edges lead from each worker's peer to the worker, and the other W lead back. Two
+        # workers that picked each other have both edges among the first W, so theirs among the others
+        # lead to themselves.
         picked = jnp.where(peers[peers] == workers, workers, peers)
         receiver = jnp.concatenate([workers, picked])
         source = jnp.concatenate([peers, workers])
         route = look_up(first_routes(graph), receiver, source)
+        # An edge from a worker to itself has no route. Its number E is clipped to a valid index.
         return Edges(jnp.minimum(route, graph.num_routes - 1), receiver, source)
     max_routes = max(round.num_routes)
     if max_routes * graph.num_workers < graph.receives.sum():

@@ -128,7 +128,8 @@ class _PeerSchedule:
 
     def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
         step = as_int32("step", step)
-        # This also works while a jitted caller is traced: JAX records the setting with each operation.
+        # The setting is fixed so that the rounds do not depend on the user's. This also works while a
+        # jitted caller is traced: JAX records the setting with each operation.
         with jax.threefry_partitionable(True):
             coin_key, peer_key = jax.random.split(jax.random.fold_in(keys.pinned(key), step))
             peer = self._peers(peer_key)
@@ -148,7 +149,8 @@ class _PeerSchedule:
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
         """Returns for each route the probability of a contact on any of the selected edges.
 
-        An edge must be selected in both of its directions or in neither.
+        `edges[e, i]` selects the edge on which worker i receives on route e. An edge must be selected
+        in both of its directions or in neither.
         """
         raise NotImplementedError
 
@@ -180,6 +182,8 @@ class _UniformPeers(_PeerSchedule):
         return picks + picks.T - picks * picks.T
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
+        # Entry [e, i] is the probability that worker i picks its source on route e. The workers pick
+        # independently.
         picks = self._pick_probability()[np.arange(self.num_workers), self.graph.sources]
         return 1 - np.prod(1 - picks, axis=1, where=edges)
 
@@ -218,7 +222,8 @@ class _UniformPairing(_Pairing):
         """Applies inclusion-exclusion to the events that a selected pair is drawn and communicates."""
         communicates = 1 - (1 - constant_p(self.p)) ** 2
         max_pairs = self.num_workers // 2
-        # The matchings that contain j given pairs are the matchings of the remaining workers.
+        # `containing[j]` counts the matchings that contain j given pairs, which are the matchings of
+        # the remaining workers. So `containing[0]` counts all.
         containing = [_num_matchings(self.num_workers - 2 * j) for j in range(max_pairs + 1)]
 
         @functools.cache
@@ -250,6 +255,8 @@ class _FactorisedPairing(_Pairing):
         return 1  # the whole matching is one route
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
+        # A route lies within one matching. That must be drawn, and at least one of the workers that
+        # receive on the selected edges must initiate.
         silent_probability = (1 - constant_p(self.p)) ** edges.sum(axis=1)
         return (1 - silent_probability) / max(len(matchings(self.num_workers)), 1)
 
@@ -257,7 +264,11 @@ class _FactorisedPairing(_Pairing):
 def remote_route_probability(
     schedule: CommunicationSchedule, device: Int32[np.ndarray, " W"]
 ) -> Float64[np.ndarray, " E"]:
-    """Returns the probability that each route runs between devices, given the device of each worker."""
+    """Returns the probability that each route is in use, given the device of each worker.
+
+    In a peer schedule, only a contact between two devices puts a route in use. Any other schedule
+    selects whole routes, so the devices do not matter.
+    """
     if not isinstance(schedule, _PeerSchedule):
         return schedule.route_probability()
     return schedule.probability_of_any(device[schedule.graph.sources] != device)

@@ -225,7 +225,11 @@ def for_all_workers(round: Round, axis_name: axis.AxisName) -> Round:
 
 
 def axes_of_runs(round: Round, axis_name: axis.AxisName) -> tuple[str, ...]:
-    """The mesh axes, such as one of seeds, along which other workers may use other routes."""
+    """Returns the mesh axes, other than the workers', along which the routes in use may differ.
+
+    Such an axis holds separate runs, such as one for each seed. There is none if all runs are known to
+    hold this round, or if it always uses all routes.
+    """
     is_fixed = round.is_common or min(round.num_routes) == round.graph.num_routes
     if is_fixed:
         return ()
@@ -261,6 +265,7 @@ def routes_in_use(round: Round) -> Bool[Array, "... E"]:
     peers = peer_or_self(round)
     table = jnp.asarray(first_routes(graph))
     routes = jnp.stack([table[workers, peers], table[peers, workers]])
+    # A worker that contacts no peer gets the route E, which is out of range and so is dropped.
     return jnp.zeros(graph.num_routes, bool).at[routes].set(True, mode="drop")
 
 

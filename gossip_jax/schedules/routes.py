@@ -42,6 +42,8 @@ class _RouteSchedule:
         raise NotImplementedError
 
     def contact_probability(self) -> Float64[np.ndarray, "W W"]:
+        # A round uses at most one turn, and all of its routes. So a turn has the probability of its
+        # first route, and the probabilities of the turns add up.
         turns, first_routes = np.unique(self.graph.turns, return_index=True)
         turn_probabilities = self.route_probability()[first_routes]
         probabilities = np.zeros((self.num_workers, self.num_workers))
@@ -50,19 +52,26 @@ class _RouteSchedule:
         return probabilities
 
     def _contacts(self, routes: Any) -> tuple[np.ndarray, np.ndarray]:
-        """The pairs in contact over some routes, in both orders, as an index into [W, W]."""
+        """The pairs in contact over some routes, in both orders, as an index into [W, W].
+
+        `routes` is a mask, a slice or a list of route numbers. A pair may be repeated, but NumPy's `+=`
+        and `*=` still change its entry only once.
+        """
         route, receiver = np.nonzero(self.graph.receives[routes])
         source = self.graph.sources[routes][route, receiver]
         return np.concatenate([receiver, source]), np.concatenate([source, receiver])
 
     def _round(self, routes: Array, step: Array, may_be_silent: bool = False) -> Round:
-        """The round with these routes, with static bounds on how many it can use."""
+        """The round with these routes, or with none if the step is not a multiple of the period.
+
+        It has static bounds on how many routes it can use. `may_be_silent` says that `routes` itself
+        may select none.
+        """
         min_routes = min(self._route_counts, default=0)
         max_routes = max(self._route_counts, default=0)
         if may_be_silent or self.period > 1:
-            stride = (
-                min_routes if 0 < min_routes == max_routes else 1
-            )  # with equal turns, a round uses one or none
+            # If all rounds that are not silent have n routes, the only possible numbers are 0 and n.
+            stride = min_routes if 0 < min_routes == max_routes else 1
             bounds = range(0, max_routes + 1, stride)
         else:
             bounds = range(min_routes, max_routes + 1)

@@ -262,7 +262,10 @@ def _devices(num_workers: int, num_devices: int | None) -> np.ndarray:
 
 
 def _count_sent(graph: Graph, times: np.ndarray, device: np.ndarray) -> np.ndarray:
-    """The replicas that each worker sends to other devices if route e is used `times[e]` times."""
+    """The replicas that each worker sends to other devices if route e is used `times[e]` times.
+
+    A message counts even if its receiver ignores it, as `graph.receives` may say.
+    """
     is_used = times > 0
     sources = graph.sources[is_used]
     messages = times[is_used, None] * (device[sources] != device)  # by route and receiver

@@ -57,10 +57,11 @@ def _is_accumulator(node: Any) -> bool:
 
 
 def as_multi_steps(optimizer: Any) -> Any:
-    """Returns the `optax.MultiSteps` behind an optimizer, if all workers emit at the same micro-steps.
+    """Returns the `optax.MultiSteps` behind an optimizer, or None if there is none that is suitable.
 
-    A `should_skip_update_fn` rules that out, unless it sees gradients that are already averaged. optax
-    has no public access to these parts, so a version without them also gives None.
+    All workers must emit at the same micro-steps. So any `should_skip_update_fn` gives None, since it
+    could skip on some workers only if it saw their gradients before they are averaged. optax has no
+    public access to the parts in `_INTERNALS`, so a version without them also gives None.
     """
     multi_steps: Any = getattr(optimizer.update, "__self__", None)
     if type(multi_steps) is not optax.MultiSteps or not all(

@@ -72,7 +72,8 @@ def check_rate_is_known(owner: str, learning_rate: optax.ScalarOrSchedule | None
 def check_readable(params: PyTree, axis_name: axis.AxisName) -> None:
     """Raises ValueError if the workers' replicas are sharded so that single ones cannot be read.
 
-    `axis.replica_rows` raises the same error, but inside a conditional it no longer sees the sharding.
+    The error is that of `axis.replica_rows`, which is tried on the first leaf. This must happen before
+    an exchange, since inside a conditional that function no longer sees the sharding.
     """
     workers = axis.bound(axis_name)
     for leaf in jax.tree.leaves(params)[:1]:

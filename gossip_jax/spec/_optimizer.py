@@ -36,7 +36,9 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       apply: equivalent to `update` followed by `optax.apply_updates`; `apply_gradients` calls it.
     """
 
-    apply: Apply | None = None  # `_replace` bypasses `__new__`, and its result must use `update`
+    # `_replace` bypasses `__new__`, so its result has this default, and `apply_gradients` then calls
+    # the `update` that may have been replaced.
+    apply: Apply | None = None
 
     def __new__(cls, init: Callable[..., Any], update: Callable[..., Any], apply: Apply | None = None):
         """Creates the pair `(init, update)`, with `apply` as an attribute."""
@@ -112,7 +114,10 @@ def apply_by_round(
     params: PyTree,
     **extra_args: Any,
 ) -> tuple[PyTree, PyTree]:
-    """Runs a step that is compiled twice: for a silent round, and for any other."""
+    """Runs a step that is compiled twice: for a silent round, and for any other.
+
+    Unless `_may_split` allows that, it is a plain `update` followed by `optax.apply_updates`.
+    """
     update = functools.partial(optimizer.update, **extra_args)
     round = extra_args.get("round")
     if not _may_split(round, params, axis_name):
@@ -144,7 +149,7 @@ def either(
       silent: the update of a step that does not.
       axis_name: the worker axis.
       loops: whether each branch runs in a loop of one iteration, as in `exchange.when`. Otherwise the
-        step has two plain conditionals.
+        step has two plain conditionals. It is ignored on a GPU, and if the step changes a dtype.
     """
 
     @functools.partial(jax.jit, inline=True)  # traced once, for its types and for the step
@@ -156,7 +161,8 @@ def either(
     def active_step(carry: PyTree) -> PyTree:
         grads, state, params = carry
         updates, state = active(grads, state, params)
-        # The updates are held during the exchange. In the gradients' place, they need no more memory.
+        # The updates are held during the exchange. They are returned in the gradients' place, although
+        # nothing reads them there, so that they can use the gradients' memory.
         held = updates if _types(updates) == _types(grads) else grads
         return held, state, optax.apply_updates(params, updates)
 
@@ -208,7 +214,8 @@ def _may_split(round: Any, params: PyTree, axis_name: AxisName) -> bool:
     """Whether a silent round should get a branch of its own.
 
     It should if only the running program knows whether this round is silent, and if the parameters are
-    large enough to repay the compilation.
+    large enough to repay the compilation. It must not if other runs on the mesh may have other rounds,
+    because all devices of a mesh enter a `ppermute` together.
     """
     if not isinstance(round, Round) or round.step.ndim > 0:
         return False
@@ -219,5 +226,7 @@ def _may_split(round: Any, params: PyTree, axis_name: AxisName) -> bool:
     try:
         _arguments.check_readable(params, axis_name)
         return not axes_of_runs(round, axis_name)
-    except ValueError:  # a wrapped protocol may use another axis; otherwise `update` reports it
+    except ValueError:
+        # The axis is not bound, or the replicas cannot be read. That is no error if a wrapped protocol
+        # uses another axis; otherwise `update` reports it.
         return False

@@ -73,6 +73,7 @@ def check_not_scaled() -> None:
     for frame, _ in traceback.walk_stack(None):
         if frame.f_code is not _CHAIN:
             continue
+        # These are the local names in `optax.chain`: the `update` of each link, and the current one.
         links = frame.f_locals.get("update_fns", ())
         running = frame.f_locals.get("fn")
         if running not in links:

@@ -110,6 +110,7 @@ def latex(text: str) -> str:
 
 
 def _latex_character(character: str) -> str:
+    """Returns the LaTeX for a character, with its code point as the last resort."""
     if character in _LATEX:
         return _LATEX[character]
     if character.isascii():
@@ -117,7 +118,8 @@ def _latex_character(character: str) -> str:
     letter, *accents = unicodedata.normalize("NFD", character)
     if letter.isascii() and letter.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
         return f"\\{_ACCENTS[accents[0]]}{{{letter}}}"
-    # Only XeTeX and LuaTeX, which can set any character, define \Umathchar.
+    # XeTeX and LuaTeX can set any character, so they get the character, and pdflatex its code point.
+    # The test tells them apart, since pdflatex does not define \Umathchar.
     return rf"{{\ifdefined\Umathchar {character}\else [U+{ord(character):04X}]\fi}}"
 
 

@@ -144,9 +144,11 @@ def write_atomically(path: Path, content: str | bytes) -> None:
         with contextlib.suppress(OSError):
             partial.unlink()
         raise OSError(f"{path} cannot be written: {error.strerror}") from error
+    # Delete the partial files that killed processes have left behind. This may also delete that of a
+    # process that is still writing, which the FileNotFoundError above allows for.
     with contextlib.suppress(OSError):
         for name in os.listdir(path.parent):
-            if is_partial(name, path.name):  # A killed process left it behind.
+            if is_partial(name, path.name):
                 (path.parent / name).unlink()
 
 
@@ -173,7 +175,8 @@ def make_directory(path: Path, flag: str) -> None:
 def require_renames(directory: Path, what: str) -> None:
     """Raises OSError unless a folder can be written, flushed and renamed in a directory.
 
-    If the directory does not exist yet, its nearest parent is tried. The message begins with `what`.
+    If the directory does not exist yet, its nearest existing parent is tried. The message begins with
+    `what`.
     """
     directory = directory.absolute()
     remedy = ""
@@ -225,7 +228,8 @@ def exists(path: Path) -> bool:
 def exists_on_server(path: Path) -> bool:
     """Like `os.path.exists`, for a file that another host may have just made.
 
-    NFS remembers that a name was missing, until the folder that holds it is opened.
+    NFS remembers that a name was missing, until the folder that holds it is opened. The file's folders
+    may be new too, so the nearest few are listed first, from the outermost inwards.
     """
     for folder in reversed(path.parents[:_NEW_FOLDERS]):
         with contextlib.suppress(OSError):
@@ -306,7 +310,10 @@ def sync(path: Path, is_deep: bool = True) -> None:
 
 
 def reason(error: OSError) -> str:
-    """Returns the file name and the system's message of an error."""
+    """Returns "FILE: the system's message" for an error, or `brief(error)` without such a message.
+
+    The file is left out if the error names none.
+    """
     if error.strerror is None:
         return brief(error)
     return f"{os.fsdecode(error.filename)}: {error.strerror}" if error.filename else error.strerror

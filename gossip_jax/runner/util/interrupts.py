@@ -74,9 +74,9 @@ class StopRequest:
     def add(self, number: int) -> bool:
         """Records a signal, and returns whether it demands an immediate exit.
 
-        Ctrl-C demands that after any earlier signal. SIGTERM and SIGHUP demand it if they are repeated
-        after a while. A scheduler's warning never does, because SIGXCPU repeats every second, and
-        neither does the first SIGTERM after a warning.
+        Ctrl-C demands that after any earlier signal. SIGTERM and SIGHUP demand it if they come more
+        than `_REPEAT_WINDOW` seconds after the first signal that was not a scheduler's warning. A
+        warning never does, because SIGXCPU repeats every second.
         """
         is_first = self.signal is None
         now = time.monotonic()
@@ -121,14 +121,16 @@ class Interrupts:
       resume_hint: ends the error message after a second signal.
       is_call: whether the process belongs to a Python caller. A second signal then does not end it, but
         raises KeyboardInterrupt as soon as the main thread runs Python code. After a single one, the
-        context ends by calling the caller's own handler, if any, and by raising KeyboardInterrupt.
+        context ends by calling the caller's own handler, if any, and by raising KeyboardInterrupt,
+        unless an exception other than `Interrupted` is already leaving it.
     """
 
     def __init__(self, console: Console, resume_hint: str, is_call: bool = False):
         self._console = console
         self._lost_message = f"{_LOST}; {resume_hint}"
         self._is_call = is_call
-        # The Python handler and the watching thread each see every signal, so they count separately.
+        # The Python handler and the watching thread each see every signal. They record separately,
+        # since one signal would otherwise count as a first and a second.
         self._seen_by_handler = StopRequest()
         self._seen_by_thread = StopRequest()
         self._is_active = False
@@ -196,7 +198,9 @@ class Interrupts:
                 self._exit_at_once(number)
             elif is_first:
                 line = either(SAVING, "saving and stopping; another interrupt stops at once")
-                with contextlib.suppress(OSError, SystemExit):  # Ctrl-C also ends the reader of a pipe
+                # Printing may fail, since Ctrl-C also ends the reader of a pipe, such as `tee`. rich
+                # raises SystemExit for a broken pipe.
+                with contextlib.suppress(OSError, SystemExit):
                     self._console.print(line, soft_wrap=True)
 
     def _exit_at_once(self, number: int) -> None:

@@ -9,7 +9,10 @@ from typing import Annotated, Any, Self
 from gossip_jax._base.signatures import parameters_of
 
 Verbatim = Annotated[Any, "verbatim"]
-"""Annotates the `**arguments` of a function that parses them itself. Write it `keywords.Verbatim`."""
+"""Annotates the `**arguments` of a function that parses them itself.
+
+Write it `keywords.Verbatim`, since the annotation is recognised by that text.
+"""
 
 
 _WORDS = {"true": True, "false": False, "inf": math.inf, "-inf": -math.inf}
@@ -18,7 +21,8 @@ _WORDS = {"true": True, "false": False, "inf": math.inf, "-inf": -math.inf}
 class Written(str):
     """The text of an argument, or its NAME=VALUE, with the value that Python or TOML gave.
 
-    Only the text is stored. It does not tell 1 from "1", so `require_as_given` checks how it is read.
+    A run's settings store only the text, and a function gets what is parsed from it. The text does not
+    tell 1 from "1", so `require_as_given` checks that the parsed value equals `value`.
     """
 
     value: object
@@ -69,7 +73,13 @@ def by_name(arguments: Iterable[str]) -> dict[str, str]:
 
 
 def require_as_given(setting: str, argument: str, read: object) -> None:
-    """Raises ValueError if `read`, the parsed text, is not the value that Python or TOML gave."""
+    """Raises ValueError if parsing has changed the value that Python or TOML gave.
+
+    Args:
+      setting: begins the message.
+      argument: NAME=VALUE. Unless it is `Written`, there is no value to compare with, and it passes.
+      read: the value that the function would get.
+    """
     if not isinstance(argument, Written) or are_equal(argument.value, read):
         return
     name = argument.partition("=")[0]

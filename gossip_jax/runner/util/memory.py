@@ -23,8 +23,8 @@ LARGEST_KEPT = 2**30
 _LARGEST_KEPT_BEFORE_GLIBC_2_35 = 2**25
 _CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
-# The files that hold a cgroup's limits, each after its controller. memory.high counts as a limit, since
-# the kernel throttles a process above it almost to a standstill.
+# The (controller, name) of each file that holds a cgroup's limit; the controller "" means version 2.
+# memory.high counts as a limit, since the kernel throttles a process above it almost to a standstill.
 _LIMIT_FILES = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
 
 
@@ -32,21 +32,22 @@ def reuse_freed_blocks(largest: int = LARGEST_KEPT) -> None:
     """Makes glibc keep freed blocks up to a size until `trim`. Call it before JAX starts threads.
 
     XLA allocates its temporary buffers anew in every step. By default glibc maps large ones from the
-    system each time, and their page faults take a fifth of the step or more. Only the main arena can
-    hold blocks of any size. Fast bins are off, since their small chunks keep free blocks from merging.
+    system each time, and their page faults take a fifth of the step or more.
 
-    Larger blocks go back to the system. An aligned allocation asks for a few bytes more than it frees,
-    so it often fails to reuse its own block, and the heap would hold several copies of each buffer.
+    Blocks above `largest` bytes still go back to the system, or the heap would hold several copies of
+    each buffer: an aligned allocation asks for a few bytes more than it frees, so it often fails to
+    reuse its own block.
 
-    Beside an accelerator it does nothing: no step would gain, and all threads would share one lock.
+    If JAX may use an accelerator, this does nothing: no step would gain, and all threads would share
+    the lock of one arena.
     """
     platforms = jax.config.values["jax_platforms"] or ""
     if not platforms.startswith("cpu") and plugins.installed():
         return
     settings = [
-        (_M_ARENA_MAX, 1),
-        (_M_TRIM_THRESHOLD, -1),
-        (_M_MXFAST, 0),
+        (_M_ARENA_MAX, 1),  # All threads use the main arena, since only it holds blocks of any size.
+        (_M_TRIM_THRESHOLD, -1),  # The heap never shrinks by itself.
+        (_M_MXFAST, 0),  # No fast bins, whose small chunks keep free blocks from merging.
         # glibc ignores a threshold that it does not support, so the first of these two is a fallback.
         (_M_MMAP_THRESHOLD, _LARGEST_KEPT_BEFORE_GLIBC_2_35),
         (_M_MMAP_THRESHOLD, largest),
@@ -86,7 +87,8 @@ def cgroup_folders(controller: str) -> list[Path]:
 def cgroup_limits() -> dict[str, int]:
     """Returns the limits of this process's cgroups and their parents, as SLURM and systemd set them.
 
-    The processes of a machine that have a key in common share that limit.
+    The values are bytes. A key only identifies a limit: the processes of a machine that have a key in
+    common share that limit.
     """
     namespace = ""
     limits: dict[str, int] = {}
@@ -95,7 +97,8 @@ def cgroup_limits() -> dict[str, int]:
     for controller, name in _LIMIT_FILES:
         folders = cgroup_folders(controller)
         for folder in folders:
-            # Without a namespace, a container sees its own cgroup at the root.
+            # Without a namespace, a container sees its own cgroup at the root, the last folder.
+            # The root's key therefore names the process's cgroup, so that containers do not share it.
             key = f"{folders[0]} at the root" if folder == folders[-1] else folder
             with contextlib.suppress(OSError, ValueError):  # absent, or "max"
                 limits[f"{namespace} {key} {name}"] = _limit_in(folder / name)

@@ -27,6 +27,7 @@ class _Handler(logging.Handler):
     """Sends each line to the innermost `redirected` of its thread, or else to the latest of any thread.
 
     So calls in several threads do not mix their lines, and the threads that they start need no set-up.
+    Without any `redirected`, lines are printed to `stream`, which is "stdout" or "stderr".
     """
 
     def __init__(self, stream: str):
@@ -52,7 +53,8 @@ def ignoring_broken_pipe(stream: IO[str]) -> Iterator[None]:
     """Discards this and all later output of a stream if writing to it fails."""
     try:
         yield
-    except OSError:  # the stream must be redirected, since Python flushes its buffer again at exit
+    except OSError:
+        # Python flushes the stream again at exit, which would fail too, so it now leads to /dev/null.
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
@@ -71,7 +73,7 @@ for _logger, _handler in _HANDLERS.items():
 
 @contextlib.contextmanager
 def redirected(logger: logging.Logger, to: Show | Console) -> Iterator[None]:
-    """Gives the lines of `log` or `progress` to a function, or prints them on a console."""
+    """Calls `to(line)` for each line of `log` or `progress`, or prints it if `to` is a console."""
     show = functools.partial(to.print, soft_wrap=True) if isinstance(to, Console) else to
     handler = _HANDLERS[logger]
     handler.destinations.append(show)

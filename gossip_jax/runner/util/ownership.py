@@ -51,7 +51,10 @@ def write(path: Path, content: bytes) -> None:
 
 
 def remove(path: Path) -> None:
-    """Deletes a file if it is ours, and sets it aside if it was generated and then edited."""
+    """Deletes a file if it is ours, and sets it aside if it `is_marked` but was edited.
+
+    Any other file stays where it is.
+    """
     if is_ours(path):
         path.unlink(missing_ok=True)
     elif is_marked(path):
@@ -77,7 +80,10 @@ def is_ours(path: Path) -> bool:
 
 
 def is_marked(path: Path) -> bool:
-    """Returns whether a file was generated under this name. It may have been edited since."""
+    """Returns whether a file contains a mark with its own name. It may have been edited since.
+
+    The hidden mark of a format without comments does not count.
+    """
     existing = _read(path)
     return existing is not None and _heading(path) in existing
 
@@ -87,7 +93,15 @@ def set_aside(
     why: str = "may be yours or have been edited",
     move: Callable[[Path, Path], object] = os.replace,
 ) -> None:
-    """Moves a file or a link, if there is one, to NAME.set-aside, and says so. Raises OSError."""
+    """Moves a file or a link, if there is one, to NAME.set-aside, and says so. Raises OSError.
+
+    If that name is taken, it tries NAME.set-aside-2, and so on.
+
+    Args:
+      path: what to move.
+      why: follows the path in the warning.
+      move: `move(path, target)` moves or copies it. An empty file is already at `target`.
+    """
     number = 0
     while os.path.lexists(path):
         number += 1
@@ -129,7 +143,8 @@ def _comment(path: Path, text: bytes) -> bytes:
     comment = _COMMENTS[path.suffix] % text
     if path.suffix != ".png":
         return comment
-    # A PNG chunk has the length of its data, its type of four letters, the data, and a CRC.
+    # A PNG chunk has the length of its data, its type of four letters, the data, and a CRC. `comment`
+    # holds the type and the data.
     return struct.pack(">I", len(comment) - 4) + comment + struct.pack(">I", zlib.crc32(comment))
 
 

@@ -24,7 +24,8 @@ def begin_call() -> None:
     """Outdates all traces that were made under `anew`, and all results of `once_per_call`."""
     global _calls
     _calls += 1
-    if _calls % CALLS_BETWEEN_CLEARING == 0:  # JAX cannot free the traces of only one context
+    # JAX cannot free only the outdated traces, so all its caches are cleared from time to time.
+    if _calls % CALLS_BETWEEN_CLEARING == 0:
         jax.clear_caches()
 
 

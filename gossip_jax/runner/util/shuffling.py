@@ -24,9 +24,8 @@ def permutations(key: Array, purpose: Purpose, indices: np.ndarray, size: int) -
 
     `indices` is int [n, m]. The m integers of a row are folded into `key`, with the `purpose`.
     """
-    padded_count = (
-        1 << (len(indices) - 1).bit_length()
-    )  # the next power of two, so that few shapes compile
+    # The rows are padded to a power of two, so that few shapes are compiled.
+    padded_count = 1 << (len(indices) - 1).bit_length()
     padded_indices = np.resize(indices.astype(np.int32), (padded_count, indices.shape[1]))
     sort_keys = jax.device_get(_sort_keys(purpose, size, padded_count)(key, padded_indices))
     orders = np.tile(np.arange(size), (len(indices), 1))
@@ -35,14 +34,14 @@ def permutations(key: Array, purpose: Purpose, indices: np.ndarray, size: int) -
         for order, numbers in zip(orders, keys_of_sort, strict=False):  # without the padding
             # With its position in the low half, each number is unique, and the sort is stable.
             tagged = (numbers.astype(np.uint64) << 32) | positions
-            sorted_positions = np.sort(tagged).astype(np.uint32)
+            sorted_positions = np.sort(tagged).astype(np.uint32)  # The cast keeps the low half.
             order[:] = order.take(sorted_positions)
     return orders
 
 
 @functools.lru_cache(maxsize=8)
 def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.ndarray], Array]:
-    """Returns the program that draws the random numbers to sort by, as uint32 [sorts, count, size]."""
+    """Returns the program `(key, indices) -> uint32 [sorts, count, size]`: the numbers to sort by."""
 
     def draw_for_sort(key: Array, _: None) -> tuple[Array, Array]:
         key, subkey = jax.random.split(key)
@@ -55,7 +54,7 @@ def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.n
         _, numbers = jax.lax.scan(draw_for_sort, keys.derive(key, purpose, *indices), length=num_sorts)
         return numbers
 
-    # Without optimisation, the program runs fifteen times as long.
+    # A program that draws many numbers is optimised, or it would run fifteen times as long.
     options = xla.quick_to_compile(1) if size * count > _FEW else xla.for_small_program()
     draw_for_all = jax.vmap(of_one, in_axes=(None, 0), out_axes=1, axis_size=count)
     return jax.jit(draw_for_all, compiler_options=options)

@@ -109,7 +109,8 @@ def surviving_aborts() -> Iterator[None]:
     """Makes a thread that aborts the process wait instead, until the supervisor ends the trainer.
 
     JAX's runtime aborts all trainers as soon as the first one is lost, which would cost each of them a
-    snapshot that it is writing. A handler in Python would return, and so let the abort proceed.
+    snapshot that it is writing. So libc's `pause` handles SIGABRT, and blocks that thread. A handler in
+    Python would return, and so let the abort proceed.
     """
     libc = ctypes.CDLL(None)
     libc.signal.restype = ctypes.c_void_p

@@ -53,7 +53,10 @@ def loads(text: bytes) -> Any:
 
 
 def differences(found: Mapping[str, Any], expected: Mapping[str, Any], where: str) -> list[str]:
-    """Describes each key whose values differ. `where` names the origin of `expected`."""
+    """Describes each key whose values differ, as in "seed 1 there, 2 here".
+
+    "there" refers to `found`, and `where`, such as "here", to `expected`.
+    """
     return [
         f"{key} {found.get(key, 'not set')!r} there, {expected.get(key, 'not set')!r} {where}"
         for key in sorted({*found, *expected})

@@ -68,6 +68,7 @@ class Grid:
             return html.escape(escaping.one_line(text)).replace("$", "<span>$</span>")
 
         def row(tag: str, cells: tuple[str, ...], number: int | None = None) -> str:
+            """`number` is the index of the line, or None for the header."""
             styled = []
             for column, cell in enumerate(cells):
                 content = escape(cell)
@@ -131,7 +132,7 @@ class Grid:
         return Group(*tables)
 
     def _split_columns(self, width: int) -> list[list[int]]:
-        """Divides the columns among tables of this width. Each table repeats the labels."""
+        """Returns the columns of each table of this width. Each begins with column 0, the labels."""
         if len(self.header) <= 1:
             return [[0]]
         label_width = min(self._full_width(0), width // 4)
@@ -220,6 +221,9 @@ def megabytes(count: float) -> str:
 
 
 def fraction(p: float) -> str:
-    """Formats a probability as 1/32 if it is exactly such a fraction, else as 0.03159."""
+    """Formats a probability as a fraction, such as 1/32 or 3/10, if it equals one, else as 0.03159.
+
+    The denominator is at most 10,000.
+    """
     nearest = fractions.Fraction(p).limit_denominator(10_000)
     return str(nearest) if float(nearest) == p else f"{p:.4g}"

@@ -114,7 +114,9 @@ class Jits:
 
         Later calls for the same function return the same result, and ignore `first` and `options`.
         """
-        if function not in self._jitted:  # JAX keeps programs for as long as the function lives
+        if function not in self._jitted:
+            # JAX keeps programs for as long as the jitted function lives. That is a new `partial`, even
+            # without `first`, so that it ends with this object.
             self._jitted[function] = jax.jit(functools.partial(function, *first), **options)
         return self._jitted[function]
 
@@ -168,5 +170,5 @@ def is_out_of_memory(error: BaseException) -> bool:
 def as_here[Result](function: Callable[..., Result]) -> Callable[..., Result]:
     """Wraps a function to run, in any thread, with this thread's values of JAX's run-time settings."""
     for setting in (jax.enable_x64, jax.debug_nans, jax.debug_infs):
-        function = setting(setting.value)(function)
+        function = setting(setting.value)(function)  # The setting's context is also a decorator.
     return function
