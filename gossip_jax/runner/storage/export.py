@@ -53,7 +53,11 @@ _STAGING_SUFFIX = ".partial"
 
 
 def is_file(task: Task | None, path: Path | None) -> bool:
-    """Returns whether a task's model is written to this path as a file, and not as a folder."""
+    """Returns whether a task's model is written to this path as a file, and not as a folder.
+
+    It is a folder only if the task has an `export` function, and the path does not end in `SUFFIX`.
+    `task` is None if the run has no `--task`, and `path` is None if no path has been chosen yet.
+    """
     return task is None or task.export is None or (path is not None and path.suffix == SUFFIX)
 
 
@@ -98,6 +102,7 @@ def is_writer(path: Path | None, processes: ProcessGroup) -> bool:
 
     Of the processes whose paths lead to the same place on a shared disk, the lowest rank writes. Each
     process puts a marker file with a random token beside its path, and looks for those of the others.
+    A process without `--export` passes None, and does not write.
     """
     token = secrets.token_hex(8)
     marker_prefix = None
@@ -246,6 +251,8 @@ def metadata(model: TrainedModel) -> dict[str, str]:
         values["preprocessing"] = model.provenance["preprocessing"]
     for name, score in model.test_scores.items():
         values[f"test_{name}"] = score
+    # The validation's scores of the mean replica (`_aggregate`) describe this model only if it is that
+    # mean, and if they were measured at this validation (`mean_age` is 0).
     if model.validation is not None and model.is_scored_mean and not model.validation.mean_age:
         for name, score in model.validation.scores.items():
             if name.endswith("_aggregate"):

@@ -85,7 +85,8 @@ class Journal:
         """Keeps the best epoch in memory, to be written before the next checkpoint unless it is beaten.
 
         Returns False if the epoch must be saved at once: a copy would take much memory, other
-        processes have a part of it, or its score changes if the run ends here.
+        processes have a part of it, the run takes snapshots for a supervisor, or the epoch's score
+        changes if the run ends here.
         """
         setup = self.setup
         processes = setup.engine.processes
@@ -124,6 +125,7 @@ class Journal:
                 spared += saved
             else:
                 spared.append(self._last_saved)
+        # `positions` has waited for this process's last save, so after the barrier all have it.
         if self._last_saved:
             self.confirmed = self._last_saved
         self._last_saved = progress.position
@@ -160,7 +162,10 @@ class Journal:
 
     @property
     def ranking(self) -> Ranking:
-        """Ranks the epochs whose checkpoints may be kept for their validation scores."""
+        """Ranks the epochs whose checkpoints may be kept for their validation scores.
+
+        It ranks none for a table's run, or for a run without a validation set.
+        """
         metrics = self.metrics if self.has_directory and self.setup.has_validation else []
         return Ranking(metrics, self.provenance, self.setup.config.task.metric)
 
@@ -261,11 +266,16 @@ class Journal:
         self._add_provenance(progress, str(accepted))
         if accepted:
             self.provenance[-1] |= changes.baseline(starts, self.setup.identity)
+        # The readings are digests of what the workers have read, so they do not hold for other data.
         has_other_data = accepted.concerns("training data") or "data" in accepted.changed
         return progress._replace(readings={}) if has_other_data else progress
 
     def progress(self, position: Position, notes: dict[str, Any]) -> Progress:
-        """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
+        """Returns the progress in `notes`, without a state.
+
+        Its `isolated` also holds the workers whose processes are now absent. Each is lost since the
+        step that the notes give or, if they give none, from the next step on.
+        """
         setup = self.setup
         epoch, offset = position
         next_step = setup.engine.steps_after(epoch) + offset + 1
@@ -345,9 +355,11 @@ class Journal:
             setup.engine.program.placement, dict(setup.engine.processes.device_kinds)
         )
         entry["protocol_revision"] = setup.config.spec.revision
-        if self.has_directory:  # the seeds of a table have only one history
+        # The start's name tells apart histories that have forked. A table's run has only one history,
+        # and needs no name.
+        if self.has_directory:
             proposals = setup.engine.processes.barrier("the start's name", secrets.token_hex(8))
-            entry[parts.START_ID] = proposals[0]
+            entry[parts.START_ID] = proposals[0]  # all take the first process's
         if setup.engine.runs_at_once > 1:
             entry["runs_at_once"] = setup.engine.runs_at_once
         if not setup.engine.are_all_there:
@@ -446,8 +458,9 @@ class Ranking:
             held_out = self.held_out(max(epochs))
         rivals = [by_epoch[epoch] for epoch in epochs if self.held_out(epoch) == held_out]
         winner = self._first_best([row for row in rivals if self.has_mean(row)], "aggregate")
-        # If the mean replica has no score, the workers' mean score stands in for it. With different
-        # data on each machine, it does so only if no epoch has a score of the mean replica.
+        # The epochs that did not score the mean replica then compete with that winner, all by the mean
+        # over workers. If the machines have different data (several checksums in `held_out`), they
+        # compete only if there is no such winner.
         if winner is None or len(held_out) <= 1:
             rivals = [row for row in rivals if row is winner or not self.has_mean(row)]
             winner = self._first_best(rivals, "mean")
@@ -455,6 +468,7 @@ class Ranking:
 
     def worth_keeping(self, epochs: Sequence[int]) -> set[int]:
         """Returns the best epoch, and the epoch that would be best if absent machines came back."""
+        # The largest set is that of the most machines. In a tie, `max` takes the last epoch's.
         held_out_sets = [self.held_out(epoch) for epoch in reversed(epochs)]
         largest_held_out = max(held_out_sets, key=len, default=None)
         winners = (self.best(epochs), self.best(epochs, largest_held_out))

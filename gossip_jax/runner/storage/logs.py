@@ -55,7 +55,8 @@ class Log:
                 writer = _tensorboard(directory / self._name, first_step)
                 self._write = self._opened.enter_context(writer)
             elif self._name == "wandb":
-                # The folder of a table's run is named only after its seed.
+                # The default title is the folder's name. For a table's run that is only `seed-N`, so
+                # the title also names the folder above, which is the row's.
                 title = None if journal.has_directory else " ".join(directory.parts[-2:])
                 writer = _wandb(
                     directory, journal.setup.config.settings(), journal.provenance[0], title
@@ -199,13 +200,15 @@ def _wandb(
             "mode": "offline",
             "dir": folder,
         }
-        # Arguments of `init` would override the user's environment.
+        # An argument of `init` overrides the user's environment, so each takes its variable's value if
+        # that is set.
         variables = {name: f"WANDB_{name.upper()}" for name in defaults} | {"id": "WANDB_RUN_ID"}
         arguments: dict[str, Any] = {
             name: os.environ.get(variables[name]) or default for name, default in defaults.items()
         }
         if wandb.run is not None or title:
-            # A name or ID in the environment belongs to another run, which must stay as it is.
+            # Another W&B run is open, or this is one of a table's runs. A name or ID in the environment
+            # then belongs to another run, which must stay as it is, so this run does not use them.
             arguments |= naming | {"resume": "allow", "reinit": "create_new"}
         quiet = wandb.Settings(silent=True, console="off")
         with wandb.init(**arguments, config=settings, settings=quiet) as run:

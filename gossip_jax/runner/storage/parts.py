@@ -48,7 +48,7 @@ def run_of(first: Mapping[str, Any]) -> str:
 
 def is_unique(run: str) -> bool:
     """Returns whether a name from `run_of` is random, and not a time that other runs may share."""
-    return run.isalnum()
+    return run.isalnum()  # a random name is hexadecimal, and a time has dashes and colons
 
 
 def of_worker(worker: int) -> str:
@@ -67,9 +67,10 @@ def began_at(start: Mapping[str, Any]) -> Position:
 
 
 def origin(checkpoint: Checkpoint) -> str:
-    """Identifies the start that trained a part's epoch. Only parts of one origin belong together.
+    """Returns the `START_ID` of the start that trained a part's last step, or "" if it has none.
 
-    An epoch is trained twice if a run goes back to an earlier one, as it does when a process is lost.
+    Only parts of one origin belong together: an epoch is trained twice if a run goes back to an earlier
+    one, as it does when a process is lost. This is unrelated to the setting `origin` of `--init-from`.
     """
     starts = checkpoint.notes.get("provenance", [])
     earlier = [start for start in starts if began_at(start) < checkpoint.position]
@@ -109,6 +110,7 @@ def start_save(
             }
         else:
             parts[MEAN] = leaves.views(WorkerState(mean.params, (), mean.model_state))
+    # Gathering the states may have sent bytes since the notes were made, so that count is renewed.
     checkpoints.start_save_parts(
         progress.position, parts, notes | {"other_bytes": setup.log.other_bytes.total}, spared
     )
@@ -122,7 +124,7 @@ def local_arrays(setup: RunSpec, progress: Progress) -> leaves.Arrays:
         arrays = snapshots.arrays()
     else:
         fetched = states.local_leaves(setup, progress.resumable.state)
-        is_last = progress.epoch == setup.config.training.epochs
+        is_last = progress.epoch == setup.config.training.epochs  # no step follows, so views suffice
         arrays = {name: leaf if is_last else leaves.owned(leaf) for name, leaf in fetched}
     if progress.before_end is not None:
         for name, final in states.local_leaves(setup, WorkerState(progress.state.params, (), ())):
@@ -156,7 +158,7 @@ def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None
                 origin(saved),
                 [worker for worker in trained_workers if not saved.holds(worker)],
             )
-    request = processes.barrier("the replicas to collect", request)[0]
+    request = processes.barrier("the replicas to collect", request)[0]  # all take process 0's
     if request is None:
         return
     epoch, wanted_origin, missing = request
@@ -173,7 +175,8 @@ def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None
     checksums = [[worker, digest(part_by_worker[worker].arrays(*MODEL))] for worker in held_workers]
     checksums_by_rank = processes.barrier("the checksums of the saved replicas", checksums)
 
-    # The names of the parts that process 0 has, by their checksums.
+    # The names of the parts that process 0 has, by their checksums. Every process keeps this table, so
+    # that all agree on which models are sent.
     collected = {checksum: of_worker(worker) for worker, checksum in checksums_by_rank[0]}
     for worker, checksum in itertools.chain.from_iterable(checksums_by_rank[1:]):
         if worker not in missing:
@@ -182,7 +185,7 @@ def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None
             model = part_by_worker[worker].arrays(*MODEL) if worker in held_workers else None
             model = states.send(setup, model, engine.rank_of(worker), 0)
             collected[checksum] = f"replica-{worker}"
-        elif processes.is_first:
+        elif processes.is_first:  # it copies the equal model that it already has
             model = checkpoints.open(epoch, collected[checksum]).arrays(*MODEL)
         else:
             continue

@@ -89,6 +89,7 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
     """Returns a warning if provenance entries name different data, else an empty string.
 
     The same examples in another order give another split, as another seed does, and are comparable.
+    So is data that differs only by rounding.
     """
     start_by_data: dict[str, Mapping[str, Any]] = {}
     for start in starts:
@@ -104,6 +105,8 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
 
 def _differ_by_rounding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Returns whether two entries describe in-memory data that differs only by rounding."""
+    # "identity" lists the digests of the task's parts for each process, and the first process's are
+    # compared. Its "about" describes the data, and is there only for a user's task.
     before = first.get("identity", [{}])[0]
     after = second.get("identity", [{}])[0]
     if before.get("about") is None or before["about"] != after.get("about"):

@@ -58,9 +58,10 @@ def upgrade_leaves(
         spurious = ".opt_state[1].correction"  # this format added it by mistake when a worker returned
         return {name: leaf for name, leaf in stored.items() if not name.startswith(spurious)}
     if number == 6:  # corrected gossip did not store its gain
-        # If the gain varied, the corrections may stem from the largest, and shrink at the next step.
-        gain = 0
+        gain = 0  # the initial value of `CorrectionState.gain`
         if settings.get("protocol") == "corrected_gossip":
+            # The setting is None if the gain was derived for each step. The corrections may then stem
+            # from the largest derived gain, so that is assumed, and the next step shrinks them to fit.
             gain = settings["gain"] or GAIN_TIMES_LAG
         return stored | {
             f"{jax.tree_util.keystr(path)}.gain": np.full(node.gain.shape, gain, np.float32)
@@ -107,7 +108,7 @@ def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any
             sent = Traffic(
                 total.exchanges - unstarted_traffic.exchanges,
                 total.bytes_sent - unstarted_traffic.bytes_sent,
-                np.nan,
+                np.nan,  # the unneeded bytes are unknown
             )
             return progress._replace(exchange=Scheduled(step), traffic=sent)
     return progress

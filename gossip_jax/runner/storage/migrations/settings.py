@@ -99,7 +99,7 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         settings["strict_task"] = True
     if "holds_out_tenth" not in stored:
         settings |= _split_before_0_12_0(settings)
-    if "reader" not in stored and settings["shuffle_intervals"]:
+    if "reader" not in stored and settings["shuffle_intervals"]:  # the run is from before 0.9.0
         settings["reader"] = Reader.PARTIAL.value
         # Only a config.json has a backend. Its run continues on the same bytes.
         if "backend" in stored and settings["text_file"] is not None:
@@ -122,7 +122,7 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
     options = spec.options if spec else ()
     for option in options:
         if option.name in user_objects.SIZES and user_objects.is_own(settings["compressor"]):
-            continue
+            continue  # an unset size is left to the user's factory
         if option.name == "gain":  # the trainer derives it for each step
             continue
         if settings.get(option.name) is None:
@@ -167,7 +167,9 @@ def kept_defaults(
       given: the names of further settings that the user has chosen.
     """
     earlier: dict[str, Any] = _BEFORE_0_7_0 | _BEFORE_0_10_0 | _BEFORE_0_12_0
-    if not stored["derived_defaults"]:  # before 0.10.0, a short run had the outer momentum as well
+    # Before 0.10.0, no default was derived from the run's length: a short run had the outer momentum
+    # and learning rate of a long one, which `open_defaults` returns.
+    if not stored["derived_defaults"]:
         earlier |= outer.open_defaults(config)
     if stored["shuffle_intervals"]:  # only runs from before 0.9.0 have this
         earlier |= BEFORE_0_9_0
@@ -235,6 +237,7 @@ def _split_before_0_12_0(settings: Mapping[str, Any]) -> dict[str, Any]:
     )
     return {
         "holds_out_tenth": not has_published_split,
+        # The round trip gives the origin's `Cursor` its default for `holds_out_tenth`.
         "origin": as_json(typed("origin", settings["origin"])),
     }
 

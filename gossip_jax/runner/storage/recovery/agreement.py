@@ -76,6 +76,7 @@ def require_same_arrays(processes: ProcessGroup, trees: Mapping[str, object]) ->
     reference = f"process {processes.ids[reference_rank]}"
     reference_summaries = summaries_by_rank[reference_rank]
     remedy = "give all the same task and weights"
+    # The dtypes and shapes must be equal. The checksums are compared below.
     for process, summaries in zip(processes.ids, summaries_by_rank, strict=True):
         for name in reference_summaries | summaries:
             expected, _ = reference_summaries.get(name, _MISSING)
@@ -107,7 +108,7 @@ def require_same_arrays(processes: ProcessGroup, trees: Mapping[str, object]) ->
 
 
 def _summary(leaf: Leaf) -> tuple[str, int]:
-    """Returns the dtype and shape, and a checksum of the values."""
+    """Returns the dtype and shape, and a checksum of the values, or 0 if the leaf has no values."""
     if isinstance(leaf, jax.ShapeDtypeStruct):
         return f"{leaf.dtype}{list(leaf.shape)}", 0
     array = on_host(leaf)
@@ -115,7 +116,11 @@ def _summary(leaf: Leaf) -> tuple[str, int]:
 
 
 def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
-    """Returns the distance that rounding explains, and random projections, which preserve distances."""
+    """Returns the distance that rounding explains, and random projections, which preserve distances.
+
+    An array of integers or Booleans must match exactly, so it gets a distance of 0, and its checksum as
+    the only projection.
+    """
     if not jnp.issubdtype(array.dtype, jnp.inexact):
         _, checksum = _summary(array)
         return 0.0, [checksum]

@@ -92,11 +92,13 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
 
     # The other state is initialised for these models, and then replaced where the stored state fits.
     initialised = _initialised(setup, stored)
+    # For "optimizer" and "protocol", `matches` maps each kept leaf to its name in the parent's state.
     matches: dict[str, dict[str, str]] = {}
     if optimizer_shapes or divided.restarted:
         matches["optimizer"] = _match(optimizer_shapes, sample_state, params)
     if protocol_shapes:
-        # Outer parameters must be equal on all workers, even if their replicas are not.
+        # The protocol's state is initialised from the mean replica instead, because its outer
+        # parameters must be equal on all workers, even if their replicas are not.
         for worker, arrays in _initialised(setup, dict.fromkeys(stored, mean)).items():
             for name in protocol_shapes:
                 initialised[worker][name] = arrays[name]
@@ -107,7 +109,8 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
         for name, stored_name in stored_names.items():
             arrays[name] = stored[worker][stored_name].astype(arrays[name].dtype)
         state = leaves.to_tree(arrays, engine.worker_state)
-        # A random key that does not continue this worker's stream must be made distinct.
+        # A random key that does not continue this worker's stream is a copy, and must be made distinct.
+        # A continuing worker's streams are those in its stored model and in its kept leaves.
         copied_paths = engine.per_worker_keys
         if worker in continuing:
             copied_paths = copied_paths.difference(stored_names, _of_model(sample_state))
@@ -143,7 +146,12 @@ def _fields_of(name: str, params: Collection[str]) -> str:
 
 
 def _components(names: Iterable[str], params: Collection[str]) -> list[dict[str, str]]:
-    """Groups the names of optimizer states by component. Each maps a leaf's fields to its name."""
+    """Groups the names of optimizer states by component. Each maps a leaf's fields to its name.
+
+    A key is the leaf's name without its position in a chain or a wrapper, so it is the same in both
+    runs: `.opt_state[0][1].mu['kernel']` has the key `.opt_state.mu['kernel']`. Its component also
+    holds the other fields of `.opt_state[0][1]`, such as `.nu` and `.count`.
+    """
     components: dict[str, dict[str, str]] = {}
     for name in names:
         if not name.startswith(".opt_state"):
@@ -252,6 +260,7 @@ def _initialised(setup: RunSpec, stored: Mapping[int, Arrays]) -> dict[int, Arra
 
     program = setup.engine.program
     models = states.to_devices(setup, {worker: model_of(arrays) for worker, arrays in stored.items()})
+    # `Step.init` takes the parameters, the model state, and the settings of `Resolved.traced`.
     init = program.holders.map(program.step.init, in_axes=(0, None, None))
     stacked = init(models.params, (), init_arguments(setup)[1])._replace(model_state=models.model_state)
     return {worker: leaves.views(state) for worker, state in states.to_host(setup, stacked).items()}
@@ -262,7 +271,8 @@ def _collect(
 ) -> tuple[dict[int, Arrays], Arrays]:
     """Returns the stored states of this process's `continuing` workers, and the mean state if needed.
 
-    The first process adds up the states one at a time, so it never holds all of them.
+    The first process adds up the states one at a time, so it never holds all of them. Without
+    `needs_mean`, the mean state is empty. All processes must call this function.
     """
     # A worker's home is the rank of the process that trains it in the new run.
     homes = {worker: setup.engine.rank_of(worker) for worker in continuing}

@@ -149,12 +149,14 @@ def choose(
     present = set(workers)
 
     def is_candidate(part: Part) -> bool:
+        """Returns whether a part belongs to the run, and holds no abandoned work."""
         if processes_by_run and part.run not in processes_by_run:
             return False
         ends = dict(part.history)
         return not any(ends.get(start, Position()) > after for start, after in abandoned)
 
     def is_usable(state: State) -> bool:
+        """Returns whether every present worker can get a state: its own, a copy, or the initial one."""
         if not state.parts:
             return True
         if not state.workers & present:
@@ -165,9 +167,10 @@ def choose(
     if not states:
         return State()
     confirmed_histories = _longest(state.confirmed for state in states)
+    # A state is viable if it contains all confirmed work.
     viable = [state for state in states if not _beyond(state.history, confirmed_histories)]
     if not viable:  # the confirmed histories have forked, so the user must choose a branch
-        heads: list[State] = []
+        heads: list[State] = []  # for each branch, the state with the most confirmed work
         for state in sorted(states, key=lambda state: end_of(state.confirmed), reverse=True):
             if not any(has_passed(head.history, state.confirmed) for head in heads):
                 heads.append(state)
@@ -189,6 +192,7 @@ def choose(
     usable = [state for state in viable if is_usable(state)]
     if usable:
         return max(usable, key=num_wanted_workers)  # a tie goes to the first, which is the newest
+    # No viable state is usable, so the user is offered the newest one that is, or else the start.
     fallback = next((state for state in states if is_usable(state)), State())
     given_up = _beyond(fallback.history, [state.history for state in states])
     return Undecided([(fallback, given_up)], newest)
@@ -270,7 +274,7 @@ def on_disk(
     workers_by_name[WHOLE] = list(range(num_workers))
     notes_by_part: dict[Part, dict[str, Any]] = {}
     for position, name in checkpoints.contents():
-        workers = workers_by_name.get(name, [])
+        workers = workers_by_name.get(name, [])  # `mean` and `replica-N` hold no worker's whole state
         if not (checkpoints.is_owner or set(workers) & set(own)):
             continue
         try:
@@ -327,6 +331,7 @@ def _history(starts: Sequence[Mapping[str, Any]], position: Position) -> History
     """Returns the history of a state at a position, from the entries of its provenance.
 
     Consecutive starts without a name count as one, since a single process repeats the same training.
+    Their mark is called `after-NAME`, by the last start with a name, or `after-start` if there is none.
     """
     stops = [parts.began_at(start) for start in starts[1:]]  # a start ends where the next one begins
     stops.append(position)

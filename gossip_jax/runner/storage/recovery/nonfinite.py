@@ -40,7 +40,7 @@ from gossip_jax.runner.util.position import Position
 
 
 class Diverged(Stopped):
-    """A worker became NaN or infinite. The run is saved as it was at the pause before."""
+    """A worker became NaN or infinite. After a replay, the run is saved as at the pause before."""
 
     exit_code = 1
 
@@ -71,12 +71,15 @@ def recover(
     """Checks the runs at a pause, and repeats the steps since `began` without any diverged workers.
 
     The `journals` of the group's runs record the faults. With --on-nan continue, such workers stay.
-    `Progress.diverged` then says so, and each validation records it.
+    `Progress.diverged` then says so, and each validation records it. With --on-nan restart, they get a
+    donor's state at the end of the epoch.
 
     Raises:
       Diverged: --on-nan is stop, or all workers of a run diverged.
       OSError: a checkpoint cannot be written.
     """
+    # One check of the whole group spares that of each run. It is not enough after a fault, since a
+    # worker may be waiting for its restart.
     has_faults = any(journal.faults for journal in journals)
     if len(after) > 1 and not has_faults and _are_all_healthy(group, after):
         return after
@@ -90,7 +93,7 @@ def recover(
 def _are_all_healthy(group: RunGroup, runs: Sequence[Progress]) -> bool:
     """Returns whether no worker of any run holds NaN, or an infinity that its initial state lacked."""
     state = run_groups.stacked(group.engine, runs)
-    if not _unhealthy(group.engine, state, measurements.Infinite()):
+    if not _unhealthy(group.engine, state, measurements.Infinite()):  # an empty set allows no infinity
         return True
     expected = group.infinite()
     return bool(expected) and not _unhealthy(group.engine, state, expected)
@@ -127,13 +130,15 @@ def _at_last_pause(journal: Journal, began: Position, shares: Shares | None) -> 
     The run gets the `shares` of `--balance` recorded since then, so that a replay takes the same steps.
 
     Raises:
-      Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
+      Diverged: the run has had a start or a fault since the last intact checkpoint. The set of workers
+        may have changed there, so a replay could differ.
     """
     setup = journal.setup
     epoch = began.epoch + 1
     if setup.engine.processes.snapshots:
         state = states.to_devices(setup, snapshots.read(journal))
         notes = snapshots.read_notes(journal)
+        # A snapshot is only in memory, so it has to be saved, unless the run had taken no step.
         return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
     just_after = began._replace(offset=began.offset + 1)  # so that a checkpoint of `began` counts
     saved = restore.before(journal, just_after)._replace(shares=shares)
@@ -167,7 +172,8 @@ def watched_epoch(
     `muted` names workers that do not communicate at one step.
 
     Returns:
-      The run, and int32 [W]: the step at which each worker became NaN or infinite, or 0.
+      The run, and an int32 array with an entry for each present worker: the step at which it became NaN
+      or infinite, or 0 if it did not.
     """
     watch = Watch(muted)
     (progress,) = loop.Loop(RunGroup([setup]), is_replay=True).train([progress], step, watch)
@@ -314,6 +320,7 @@ def _restart_workers(journal: Journal, progress: Progress) -> Progress:
     if progress.offset or not waiting:
         return progress
     # If a worker was non-finite before this epoch, the protocol's state for it may be non-finite too.
+    # So its state is left out, and `restart_workers` then gives it the protocol's initial state.
     nonfinite = waiting & set(_nonfinite_workers(setup, progress._replace(isolated={})))
     local_states = states.to_host(setup, progress.state)
     finite_states = {worker: state for worker, state in local_states.items() if worker not in nonfinite}

@@ -42,7 +42,7 @@ _UNSCHEDULED = (
 
 
 class Divided(NamedTuple):
-    """The names of the leaves that a branch may keep."""
+    """The names of the leaves that a branch may keep, and the types of the states that it may not."""
 
     optimizer: list[str]  # the leaves of the local optimizer and of the `Trained` wrapper
     protocol: list[str]
@@ -79,7 +79,11 @@ def divided(setup: RunSpec) -> Divided:
         return local_optimizer(value).update(grads, state, params, round=silent_round(1, count))
 
     def without_protocol(bare: PyTree, named: PyTree) -> PyTree:
-        """Narrows a node of the named state to the local optimizer's, where `bare` marks that."""
+        """Drops the protocol's state from the node `named`, if `bare` is a `_Local`.
+
+        There, `named` joins the states of the local optimizer and the protocol. The local optimizer's
+        is taken to be the first subtree that has the structure of `bare.state`.
+        """
         if not isinstance(bare, _Local):
             return named
         structure = jax.tree.structure(bare.state)
@@ -101,6 +105,8 @@ def divided(setup: RunSpec) -> Divided:
     trace = Trace(update, value, count, like.params, like.params, jax.tree.map(shapes.get, named))
     restarted = _restarted(trace, named, shapes)
 
+    # A branch also takes no pending result of an exchange, and no count of a schedule or of a
+    # schedule-free optimizer.
     separate_states = nodes_of(joined, lambda node: isinstance(node, SeparateState))
     pending_corrections = [state.correction for state in separate_states]
     counts = [state.step_count for state in optimizer.schedule_free_states(named)]
@@ -124,20 +130,24 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
       shapes: the leaves by name.
     """
     names = jax.tree.leaves(named)
-    params_structure = jax.tree.structure(trace.result[0])
+    params_structure = jax.tree.structure(trace.result[0])  # the result is (updates, new state)
     trace = _without_bias_corrections(trace)
     # The positions of the trace's flat inputs, which begin with the loss and the step.
     params_and_grads = slice(2, 2 + 2 * params_structure.num_leaves)
     state_inputs = slice(params_and_grads.stop, None)
 
     def inputs_read(with_updates: bool, wanted: set[str]) -> list[bool]:
-        """Returns whether each input affects the `wanted` leaves of the new state, or the updates."""
+        """Returns whether each input affects the `wanted` leaves of the new state.
+
+        If `with_updates` is set, an input also counts if it affects the updates.
+        """
         marks = jax.tree.structure(trace.result[1]).unflatten(name in wanted for name in names)
         _, is_read = trace.part((with_updates, marks))
         return is_read
 
     @functools.cache
     def is_clock(name: str) -> bool:
+        """Returns whether a leaf's next value reads no parameter or gradient. A key is no clock."""
         if leaves.is_key(shapes[name]):
             return False
         return not any(inputs_read(False, {name})[params_and_grads])
@@ -161,7 +171,7 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
     queue = collections.deque([named])
     while queue:  # visits the nested states, breadth first
         state = queue.popleft()
-        fields = []
+        fields = []  # the leaves and trees of parameters in this state, outside its nested states
         for child in nodes_of(state, functools.partial(is_child, state)):
             if isinstance(child, str) or is_like_params(child):
                 fields.append(child)
@@ -171,6 +181,7 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
             continue
         leaf_names = jax.tree.leaves(fields)
         scalars = [field for field in fields if isinstance(field, str) and not shapes[field].ndim]
+        # The whole state restarts if a scalar clock in it steers the updates, or if it has only clocks.
         if (
             any(name in steering and is_clock(name) for name in scalars)
             or all(is_clock(name) for name in leaf_names)

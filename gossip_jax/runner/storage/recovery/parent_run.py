@@ -95,7 +95,7 @@ class ParentCheckpoint:
             self._state = _choose(steps, list(dict.fromkeys(folders)), step, config["origin"])
         except ValueError as error:
             agreement.refuse(processes, f"{flag('init_from')}: {error}", ())
-        first = self._state.parts[0]
+        first = self._state.parts[0]  # it has the latest notes
         self.folder = folders[0]
         self.run = first.run
         self.step = steps[first]
@@ -117,7 +117,7 @@ class ParentCheckpoint:
         """Yields each active worker, the rank of the process that reads it, and its state.
 
         The state is None in all other processes. The process whose rank `homes` gives for a worker
-        reads that worker if it can. Raises like `Checkpoints.open`.
+        reads that worker if it can; the default is rank 0. Raises like `Checkpoints.open`.
         """
         process_ids = self._processes.ids
         loaded: dict[int, leaves.Arrays] = {}  # the states in the part that was read last
@@ -230,10 +230,11 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
         names, step = _named(given)
     except ValueError, OSError:
         return given
-    if not names:
+    if not names:  # the folders hold no run, but the shelf may have its checkpoint from earlier
         return _held_of_deleted(config, given, shelf) or given
     name = _name_on_shelf(names, step)
     if not all(parts.is_unique(run) for run in names):  # a table's model of an earlier release
+        # That run is named by a time, which other runs may share, so its path tells them apart.
         paths = [os.path.realpath(path) for path in split_step(given)[0]]
         name = f"{name}-{_name_on_shelf(paths, step)}"
     folder = shelf.absolute() / name
@@ -279,7 +280,10 @@ def _held_of_deleted(config: Resolved, given: tuple[str, ...], shelf: Path) -> t
 
 
 def _steps_per_epoch(notes: Mapping[str, Any]) -> int:
-    """Returns the length of an epoch, which earlier releases recorded only with their metrics."""
+    """Returns the length of an epoch, which earlier releases recorded only with their metrics.
+
+    It is 0 if such a release saved the notes before the run's first validation.
+    """
     metrics = notes["metrics"]
     length = notes.get("steps_per_epoch") or notes["settings"].get("eval_every")
     if length:
@@ -395,11 +399,16 @@ def _refuse_other_sources(config: Resolved, processes: ProcessGroup) -> None:
 def _has_same_data(
     parent: ParentCheckpoint, config: Resolved, dataset: Dataset, processes: ProcessGroup
 ) -> bool:
-    """Returns whether any process has the training data that the parent's worker had there."""
+    """Returns whether any process has the training data that the parent run had.
+
+    Each process compares the data of its first worker with that of the parent's worker of the same
+    number, or of the parent's last worker if it had fewer.
+    """
     first_local_worker = processes.local_workers(config.training.workers)[0]
     worker = min(first_local_worker, parent.config.training.workers - 1)
+    # The digests depend on the order of the examples, so they are made with the parent's order.
     reordered_config = Resolved.unchecked(config, **parent.config.select(OF_THE_ORDER))
-    identity = Identity(reordered_config, dataset, lambda: None)
+    identity = Identity(reordered_config, dataset, lambda: None)  # without frozen parameters
     is_same = changes.has_same_training_data(changes.starts_in(parent.notes), identity, worker)
     return any(processes.barrier("the data of the source", is_same))
 
@@ -408,7 +417,7 @@ def _cursor(parent: ParentCheckpoint, config: Resolved, dataset: Dataset) -> Cur
     """Returns the place in the parent's order of the data at which a run with `config` continues."""
     parent_config = parent.config
     initial_cursor = parent_config.cursor
-    if initial_cursor is None:
+    if initial_cursor is None:  # the parent run read its data from the start
         epoch_steps = _steps_per_epoch(parent.notes)
         # The length of the parent's epoch, in steps and in examples.
         epoch = (
@@ -450,7 +459,11 @@ def _named(given: Sequence[str]) -> tuple[set[str], int | None]:
 
 
 def is_origin_of(stored: Config, given: Sequence[str]) -> bool:
-    """Returns whether `--init-from` names a stored run's parent, which may be moved or deleted."""
+    """Returns whether `--init-from` names a stored run's parent, which may be moved or deleted.
+
+    The runs are compared by name. If the folders hold no run, or `stored` has no origin, `given` must
+    equal the stored `--init-from`.
+    """
     names, step = _named(given)
     origin = stored["origin"]
     if origin is None or not names:

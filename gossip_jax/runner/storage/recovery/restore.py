@@ -163,7 +163,7 @@ class _Survey:
         agreement.refuse(processes, message, culprits or processes.newcomers)
 
     def before(self, position: Position) -> State:
-        """Returns the last intact and complete state before a position."""
+        """Returns the last intact and complete state before a position, or else the run's start."""
         for state in history.states_of(self.parts):
             is_complete = not state.missing & set(self._setup.engine.workers)
             if state.position < position and is_complete and self._verify(state):
@@ -171,7 +171,11 @@ class _Survey:
         return State()
 
     def resume(self, chosen: State) -> Progress:
-        """Continues the journal from a state, and returns the run there."""
+        """Continues the journal from a state, and returns the run there.
+
+        A state without parts is the run's start. The run then begins, from its parent run if it has
+        one, and keeps the name that a directory or a part already gives it.
+        """
         journal = self._journal
         for warning in _warnings(self._setup, chosen, self.parts):
             log.warning(warning)
@@ -202,7 +206,7 @@ class _Survey:
         """Returns the same notes in all processes; those of a checkpoint are checked."""
         processes = self._processes
         journal = self._journal
-        part = chosen.parts[0]
+        part = chosen.parts[0]  # it has the latest notes
         notes = {}
         if part.process == self._process:
             if part.name is None:
@@ -215,7 +219,10 @@ class _Survey:
         return notes if part.name is None else journal.checked(notes, path)
 
     def load(self, chosen: State, progress: Progress) -> Progress:
-        """Returns the progress with the stacked state of the present workers, on their devices."""
+        """Returns the progress with the stacked state of the present workers, on their devices.
+
+        A present worker that no part holds *joins*: it copies the state of a healthy one.
+        """
         setup = self._setup
         parts_to_read = self._parts_to_read(chosen)
         like = setup.engine.worker_state
@@ -252,6 +259,8 @@ class _Survey:
         start_over = checkpoints.how_to_start_over
         if self._journal.has_directory:
             start_over = f"{extension.how_to_branch(checkpoints.path.parent)}; or {start_over}"
+        # A process that still has a snapshot compares only digests. The others also read their data
+        # again, and ask the controller and `finish` again.
         is_survivor = any(part.name is None for part in self.local(self.parts))
         starts = changes.starts_in(notes)
         local_changes = changes.since(
@@ -291,7 +300,8 @@ class _Survey:
 
     def _decide(self, process_ids: Collection[int]) -> State | OtherRuns | Undecided:
         """Applies `history.choose` to what these processes hold."""
-        # A single process with one machine's folder is a mistake, not a machine that is behind.
+        # A single process may not replace missing states by copies. If its checkpoint lacks workers, it
+        # was given only one machine's folder by mistake, and is not a machine that is behind.
         can_copy = self._processes.size > 1 and self._setup.config.spec.survives_process_loss
         return history.choose(
             [part for part in self.parts if part.process in process_ids],
