@@ -32,9 +32,10 @@ class Clock:
         """Advances the clock and returns the time.
 
         Args:
-          timeout: the shortest timeout that is measured with this clock. A gap of more than half of it
-            since the last update counts as a suspension.
-          busy: seconds of that gap in which the process is known to have run.
+          timeout: the shortest timeout that is measured with this clock. A gap since the last update
+            counts as a suspension if it exceeds both half of that and `_SHORTEST_SUSPENSION`.
+          busy: seconds of that gap in which the process is known to have run. They are never counted
+            as suspended.
         """
         monotonic_now = time.monotonic()
         elapsed = monotonic_now - self._updated
@@ -65,6 +66,7 @@ class _Ticking:
             # A call that holds the interpreter's lock also delays the ticks, but it uses CPU time.
             previous_cpu_time = self._cpu_time
             self._cpu_time = time.process_time()
+            # With this timeout, a gap of over two seconds without CPU time is a suspension.
             return self._clock.update(timeout=4.0, busy=self._cpu_time - previous_cpu_time)
 
     def _tick(self) -> None:

@@ -40,7 +40,11 @@ _name_counters: dict[str, Iterator[int]] = {}
 
 
 def make_console(quiet: bool = False) -> Console:
-    """Returns a console that prints text literally, and survives a closed stream, as after a logout."""
+    """Returns a console that prints text literally, and survives a closed stream, as after a logout.
+
+    It also prepares the process for a command: Ctrl-C raises KeyboardInterrupt again, and standard
+    output and error are open and escape what they cannot encode.
+    """
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # `cli.main` set that for the imports
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for name in ("stdout", "stderr"):

@@ -1,4 +1,4 @@
-"""The implementations of `Steps` that launch programs, exactly one of which holds the gradient.
+"""The implementations of `Steps` that launch compiled programs.
 
 `Single` and `Looped` fuse the gradient, the update and the exchange. `Split` launches them in turn.
 
@@ -53,11 +53,14 @@ class Compiled(abc.ABC):
         inputs: Inputs,
         cache: Cache = lambda name, make: make(),
     ):
-        """Compiles the programs for these shapes and shardings, or takes them from the cache."""
+        """Compiles the programs for these shapes and shardings, or takes them from the cache.
+
+        `cache(name, make)` returns what it holds under the name, or else the result of `make()`.
+        """
         self._cache = cache
         self._step = step
         self._placement = placement
-        self._is_group = bool(inputs.shared.key.ndim)
+        self._is_group = bool(inputs.shared.key.ndim)  # Runs that train together have a key each.
         # This maps an index to a scalar on the devices, and transfers each index only once.
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         sharding = inputs.shared.settings["learning_rate"].sharding
@@ -169,7 +172,9 @@ class Compiled(abc.ABC):
             if sizes is None:
                 return None
             temporary_bytes = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
-            if name != "gradient":  # All other programs are given buffers to overwrite.
+            # A result that overwrites a donated argument needs no further memory. But the buffers that
+            # "gradient" overwrites are no part of `state` or `inputs`, so they must count here.
+            if name != "gradient":
                 temporary_bytes -= sizes.alias_size_in_bytes
             if self._runs_beside_gradient(name):
                 temporary_bytes += on_device(self._grads_like(state.params))
@@ -261,6 +266,7 @@ class Looped(Fused):
             self._running = None
             seconds = max(awake_clock.seconds() - began, 1e-9)
             affordable = num_steps * _SECONDS / seconds
+            # A launch that was cut short, as by the end of a block, does not lower the limit.
             growth_limit = max(_MAX_GROWTH * num_steps, self._affordable)
             self._affordable = max(int(min(affordable, growth_limit)), 1)
 
@@ -302,11 +308,15 @@ class Split(Compiled):
         return state, tally, 1
 
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
-        """Returns the update for these possible numbers of routes, or for a silent step if None."""
+        """Returns `Step.update` for one of the variants of `Step.update_variants`."""
         return functools.partial(self._step.update, counts=counts)
 
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
-        """Compiles the programs of the gradient, and returns the shapes of the stacked gradient."""
+        """Compiles the programs of the gradient, and returns the shapes of the stacked gradient.
+
+        "gradient" takes two indices: the step's and the micro-batch's. If there are several
+        micro-batches, it adds each to a total, which "zero" allocates.
+        """
         gradient = self._step.gradient
         batches, shared = inputs
         if self._step.config.training.accumulate == 1:
@@ -333,7 +343,11 @@ class Split(Compiled):
         shared: Shared,
         num_indices: int,
     ) -> Gradient:
-        """Compiles the program that allocates a step's gradient. It has nothing to overwrite."""
+        """Compiles the program that allocates a step's gradient.
+
+        `_compile` donates the first argument. This program has nothing to overwrite, so it gets None
+        there.
+        """
         return self._compile(
             name, lambda _, *rest: function(*rest), (None, *stacked), shared, num_indices
         )

@@ -49,9 +49,10 @@ class InPlace(Split):
 
     @override
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
-        """Returns the update in a loop of one iteration, so that it works in place.
+        """Returns the update in a form that works in place.
 
-        XLA copies a device's only row of the state before it updates it, but not a loop's carry.
+        If a device holds a single row of the state, XLA copies the row before it updates it. XLA does
+        not copy a loop's carry, so the update then runs in a loop of one iteration.
         """
         update = super()._update(counts)
 
@@ -79,6 +80,8 @@ class InPlace(Split):
         shared: Shared,
         num_indices: int,
     ) -> Gradient:
+        """Compiles the first program of a step, which writes its gradient into donated buffers."""
+
         def in_spare(spare: PyTree, *arguments: PyTree) -> Gradient:
             gradient = function(*arguments)
             # JAX would drop an unused argument, so a select reads `spare`. XLA then drops the select.
@@ -110,7 +113,7 @@ class InPlace(Split):
         def buffer_like(leaf: Array) -> Array:
             if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
                 return jnp.copy(leaf)
-            # JAX must copy a broadcast, into memory that it can donate.
+            # A broadcast array makes JAX copy the zeros into its own memory, which it can donate.
             return self._placement.scatter(np.broadcast_to(np.zeros((), leaf.dtype), leaf.shape))
 
         spare = self._spare
@@ -132,7 +135,7 @@ class ByRow(InPlace):
         backward = self._step.backward
         zero = self._number(0)
         self._positions = placement.scatter(np.arange(placement.num_workers, dtype=np.int32))
-        if self._is_group:
+        if self._is_group:  # The runs share a worker's position, the step and the micro-batch.
             backward = jax.vmap(backward, (0, 0, 0, None, OVER_RUNS, None, None))
 
         def of_row(stacked: PyTree, row: Array, *rest: PyTree) -> Gradient:
@@ -149,7 +152,7 @@ class ByRow(InPlace):
         self._shapes = jax.tree.map(stacked_shape, gradient.out_info)
         put = functools.partial(_put, adds=self._step.config.training.accumulate > 1)
         self._compile_for_rows("stack", put, (self._shapes, gradient.out_info), (zero, zero), 0)
-        self._bytes_each = _LEAST_BYTES
+        self._bytes_each = _LEAST_BYTES  # If the compiler gives no figure, each gradient runs alone.
         sizes = gradient.memory_analysis()
         if sizes is not None:
             self._bytes_each = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
@@ -163,7 +166,10 @@ class ByRow(InPlace):
         shared: tuple[PyTree, ...],
         donated: int | None = None,
     ) -> jax.stages.Compiled:
-        """Compiles a function that gets all of a device's rows of the stacked arguments."""
+        """Compiles `function(*stacked, *shared)`, which gets all of a device's rows of `stacked`.
+
+        `donated` is the index of the argument that the result may overwrite.
+        """
         in_axes = [0] * len(stacked) + [None] * len(shared)
         mapped = layout.over_devices(self._placement, function, in_axes, donated)
         return self._add(name, mapped, *stacked, *shared)
@@ -171,6 +177,7 @@ class ByRow(InPlace):
     @override
     def _gradient(self, state: WorkerState, inputs: Inputs, index: Array) -> Gradient:
         model_state = state.model_state
+        # `_take_spare` copies random keys, so it needs the model state's arrays, not their shapes.
         total = self._take_spare(self._shapes._replace(model_state=model_state))
         for number in range(self._step.config.training.accumulate):
             if number > 0:  # The state is copied, since "stack" overwrites `total`.

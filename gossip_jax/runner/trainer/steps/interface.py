@@ -27,7 +27,8 @@ class Carry(NamedTuple):
     step: int  # the number of steps that have been started
     shares: Shares | None = None  # with --balance, how many steps each worker takes
     exchange: exchange_state.ExchangeState = None  # of exchanges that run outside the steps
-    exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran separately
+    # The steps whose exchanges ran separately; None if exchanges are part of the steps.
+    exchanged: tuple[int, ...] | None = None
 
 
 class Inputs(NamedTuple):

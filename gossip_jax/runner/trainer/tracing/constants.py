@@ -28,7 +28,8 @@ def separate(text: str, arguments: Sequence[ArrayLike]) -> tuple[str, list[str],
       arguments: the constants that the program takes as arguments.
 
     Returns:
-      The text without those floats, the digests of the other arguments, and the floats.
+      The text with "..." in place of those floats; for each argument its digest, or "..." if it is
+      one of those floats; and the floats.
     """
     computed: list[np.ndarray] = []
 
@@ -40,7 +41,7 @@ def separate(text: str, arguments: Sequence[ArrayLike]) -> tuple[str, list[str],
         computed.append(values)
         return "..."
 
-    form = _DENSE.sub(without_values, text)
+    text_without_floats = _DENSE.sub(without_values, text)
     digests = []
     for argument in arguments:
         array = hashing.on_host(argument)
@@ -49,7 +50,7 @@ def separate(text: str, arguments: Sequence[ArrayLike]) -> tuple[str, list[str],
             digests.append("...")
         else:
             digests.append(hashing.of_arrays(array))
-    return form, digests, computed
+    return text_without_floats, digests, computed
 
 
 def _parsed(literal: str, dtype: np.dtype) -> np.ndarray:

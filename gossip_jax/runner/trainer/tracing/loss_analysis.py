@@ -23,7 +23,7 @@ class Effects(NamedTuple):
       changes_state: whether it changes state that its value reads.
       collects_statistics: whether it changes floating-point state that its value does not read.
       is_random: whether its value depends on random numbers.
-      streams: the paths in the model's state of the keys from which it draws.
+      streams: the paths in the model's state of the keys that advance, by themselves or by a counter.
     """
 
     changes_state: bool
@@ -81,13 +81,14 @@ class TracedLoss:
 
         A loss may return additional values. Those named in `scored` count as part of its value.
         """
-        code, is_read = self._part(loss=True, values={name: name in scored for name in self._values})
-        primitives = {equation.primitive.name for equation, _ in equations(code)}
+        jaxpr, is_read = self._part(loss=True, values={name: name in scored for name in self._values})
+        primitives = {equation.primitive.name for equation, _ in equations(jaxpr)}
         dtypes = [leaf.dtype for _, leaf in self._leaves]
         # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.
         has_counter = any(jnp.issubdtype(dtypes[index], jnp.integer) for index in self._changed)
         streams: set[str] = set()
         for index, (path, leaf) in enumerate(self._leaves):
+            # An array that only looks like a raw key counts if the loss turns some array into a key.
             is_raw_key = worker_keys.may_be_key(leaf) and "random_wrap" in primitives
             advances = index in self._changed or has_counter
             if advances and (is_raw_key or worker_keys.is_typed_key(leaf)):
@@ -146,9 +147,9 @@ class TracedLoss:
         return Dependencies(of_leaf, reads_batch, _indices(is_read[:num_leaves]))
 
     def code_of_leaf(self, index: int) -> Hashable:
-        """Returns the `Trace.code` that computes the new value of one leaf of the state."""
-        code, _ = self._part(state=self._only(index))
-        return self._trace.with_jaxpr(code).code
+        """Returns a cache key, the `Trace.code`, of the operations that compute a leaf's new value."""
+        jaxpr, _ = self._part(state=self._only(index))
+        return self._trace.with_jaxpr(jaxpr).code
 
     def _only(self, index: int) -> PyTree:
         """Returns a tree like the state, in which one leaf is marked."""
@@ -157,12 +158,12 @@ class TracedLoss:
     def _part(
         self, loss: bool = False, state: PyTree = False, values: PyTree = False, grads: bool = False
     ) -> tuple[Jaxpr, list[bool]]:
-        """Returns the code for the results that are marked True, and which arguments it reads.
+        """Returns the jaxpr of the results that are marked True, and which arguments it reads.
 
         The list has a flag for each leaf of the state, then for each of the batch, and last the key.
         """
-        code, is_read = self._trace.part(((loss, (state, values)), grads))
-        return code, is_read[self._first :]
+        jaxpr, is_read = self._trace.part(((loss, (state, values)), grads))
+        return jaxpr, is_read[self._first :]
 
 
 def _indices(flags: list[bool]) -> set[int]:
@@ -186,7 +187,10 @@ def _origins(jaxpr: Jaxpr) -> list[int | None]:
 
 
 def _repeated(equation: JaxprEqn) -> list[int | None]:
-    """Returns the `_origins` of one equation's results. The list is empty if all are computed."""
+    """Returns, for each result of an equation, the index of the operand that it repeats, or None.
+
+    The list is empty if the equation is no copy and has no body, so that all results are computed.
+    """
     if equation.primitive.name in _COPIES:
         return [0]
     params = equation.params
@@ -194,7 +198,9 @@ def _repeated(equation: JaxprEqn) -> list[int | None]:
     bodies = params.get("branches") or [params[name] for name in _BODIES if name in params]
     for body in bodies:
         jaxpr = getattr(body, "jaxpr", body)
-        num_skipped = len(equation.invars) - len(jaxpr.invars)  # No body gets a branch's index.
+        # A body gets the last operands. Before them may come the index of a conditional's branch, or
+        # the constants of a loop's condition.
+        num_skipped = len(equation.invars) - len(jaxpr.invars)
         origins_of_bodies.append(
             [None if origin is None else num_skipped + origin for origin in _origins(jaxpr)]
         )

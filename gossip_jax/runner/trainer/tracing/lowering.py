@@ -35,11 +35,12 @@ _CUDNN = ("dot_product_attention", "scaled_matmul")  # the beginnings of the nam
 
 
 def digest_program(trace: Callable[[], Trace]) -> str:
-    """Returns the digest of a traced function.
+    """Returns the digest of the function that `trace()` traces.
 
     The digest begins with `INCOMPLETE` if the result depends on a callback, and then covers only the
     JAX code around the callback. It is just `INCOMPLETE` if the function cannot be traced or lowered.
-    It is a `Digest` if the function has constants that a device may have computed.
+    If the function has constants that a device may have computed, it is a `Digest`: a string that also
+    describes those floats up to rounding.
     """
     try:
         traced = trace()
@@ -65,6 +66,7 @@ def _digest(traced: Trace) -> str:
     constants = traced.constants, inner_constants
 
     program = hashing.of_text([_digest_main(text), hashing.of_arrays(constants)])
+    # `_for_cpu` has erased which platforms each branch is for, so the digest adds them.
     choices = [equation.params["platforms"] for equation in live if _chooses_platform(equation)]
     digest = hashing.of_text([program, choices or ""])  # Stored runs hold digests of this form.
     # A library's primitive may become a callback only when it is lowered.
@@ -88,7 +90,10 @@ def _chooses_platform(equation: JaxprEqn) -> bool:
 
 
 def _names_devices(branches: Sequence[Sequence[str] | None]) -> bool:
-    """Returns whether a branch is for a type of device, and not for kernels as in `jnp.diagonal`."""
+    """Returns whether a branch is for a type of device, and not for kernels as in `jnp.diagonal`.
+
+    Each entry names the platforms of a branch, or is None for the default branch.
+    """
     return any(_PLATFORMS.intersection(platforms or ()) for platforms in branches)
 
 
@@ -96,7 +101,7 @@ def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
     """Returns an equation whose lowering for a CPU shows all that any device would compute."""
     name = equation.primitive.name
     params = dict(equation.params)
-    if _chooses_platform(equation):
+    if _chooses_platform(equation):  # With only a default branch, the index is 0 on every platform.
         return equation.replace(params={"platforms": (None,)})
     if name == "cond":
         platforms = params.pop("branches_platforms", None)
@@ -104,7 +109,7 @@ def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
             return equation.replace(params=params)  # An ordinary conditional keeps all its branches.
     if name == "pallas_call" and params["interpret"] is not True:
         return equation.replace(params=params | {"interpret": True})
-    if name.startswith(_CUDNN):
+    if name.startswith(_CUDNN):  # These have no lowering for a CPU.
         return _opaque(equation, f"{name}_{hashing.of_text(sorted(params.items()))}")
     return _opaque(equation, name) if _is_callback(equation) else equation
 
@@ -159,7 +164,7 @@ def _are_same(first: Sequence[object], second: Sequence[object]) -> bool:
 def _digest_main(text: str) -> str:
     """Digests the main function, with the digest of each callee in place of the callee's name."""
     bodies: dict[str, str] = {}
-    for function in _FUNCTION.split(text)[1:]:
+    for function in _FUNCTION.split(text)[1:]:  # The first piece is the module's header.
         name, _, body = function.removesuffix("\n}\n").partition("(")
         bodies[name] = body
 

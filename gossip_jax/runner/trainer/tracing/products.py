@@ -30,7 +30,7 @@ def in_fixed_order(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
 
 
 def _as_loop(equation: JaxprEqn) -> JaxprEqn:
-    """Replaces a `dot_general` equation by a call of `_product`. Any other equation stays."""
+    """Replaces a `dot_general` equation by a call of `_product`, unless an operand is empty."""
     if equation.primitive is not lax.dot_general_p:
         return equation
     operands = [variable.aval for variable in equation.invars]

@@ -68,7 +68,7 @@ def _apply(equation: JaxprEqn, *operands: Array) -> list[Array]:
 
 
 def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array:
-    """Returns the error that an operation adds, plus what it passes on from its operands."""
+    """Returns a bound on a result's error, from the operation's rounding and its operands' errors."""
     dtype = jax.typeof(result).dtype
     if not jnp.issubdtype(dtype, jnp.floating):
         return _exact(result).error
@@ -77,9 +77,9 @@ def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array
     error = max(float(jnp.finfo(dtype).eps) / 2, _LEAST_ERROR) * _magnitude(result)
     if name in _ADDING:
         return error + sum(operand_errors)
-    if name in _LINEAR:
+    if name in _LINEAR:  # These sum or rearrange entries, and do the same to the entries' errors.
         return jnp.maximum(error, *_apply(equation, *operand_errors))
-    if name == "select_n":
+    if name == "select_n":  # The first operand chooses among the others, and so among their errors.
         return _apply(equation, operands[0].value, *operand_errors[1:])[0]
     if name == "mul":
         return (

@@ -95,7 +95,11 @@ class Trace:
         return jax.jit(flat, keep_unused=True).trace(constants, *arguments)
 
     def part(self, is_wanted: PyTree) -> tuple[Jaxpr, list[bool]]:
-        """Returns the jaxpr of the results that a tree prefix marks, and which arguments it reads."""
+        """Returns the jaxpr of some results and all effects, and whether it reads each argument leaf.
+
+        `is_wanted` is a prefix of the result's tree with booleans, so True selects all results and
+        False none. The new jaxpr takes only the leaves that it reads.
+        """
         return dce_jaxpr(self.jaxpr, jax.tree.leaves(jax.tree.broadcast(is_wanted, self.result)))
 
     @functools.cached_property
@@ -106,7 +110,7 @@ class Trace:
         """
         inner_constants: list[Any] = []
         described = _described(self.jaxpr, {}, inner_constants)
-        del inner_constants[: len(self.jaxpr.consts)]  # These belong to the outermost jaxpr.
+        del inner_constants[: len(self.jaxpr.consts)]  # These are `self.constants`, without copies.
         not_copied = [constant for constant in self.constants if not _is_copied(constant)]
         has_large_constant = any(
             getattr(constant, "nbytes", 0) > _EMBEDDED_BYTES
@@ -136,7 +140,8 @@ class Traces:
     def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
         """Returns the cached trace of a `Learner`'s function, such as `gradient`, for these shapes.
 
-        If the loss takes the number of steps done, its trace and the gradient's take that first.
+        The trace takes `(steps_done, frozen, *arguments)`. `steps_done` is None, except for `loss` and
+        `gradient` if the loss takes the number of steps done.
         """
 
         def function(steps_done: jax.Array | None, frozen: PyTree, *arguments: PyTree) -> PyTree:
@@ -183,7 +188,11 @@ def without_dead_code(jaxpr: Jaxpr, constants: list[Any]) -> tuple[Jaxpr, list[A
 
 
 def _is_copied(constant: Any) -> bool:
-    """Returns whether a trace copies a constant into NumPy, which holds no keys or weak types."""
+    """Returns whether a trace holds a NumPy copy of a constant.
+
+    A program only refers to a constant above `_EMBEDDED_BYTES`, whose owner may change or free it. So a
+    cached program needs a copy. NumPy cannot hold keys or weak types.
+    """
     shape = shape_of(constant)
     is_plain = not (shape.weak_type or jnp.issubdtype(shape.dtype, jax.dtypes.extended))
     return is_plain and _EMBEDDED_BYTES < shape.size * shape.dtype.itemsize <= _COPIED_BYTES
@@ -211,7 +220,10 @@ def signature(tree: PyTree) -> Hashable:
 
 
 def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
-    """Yields all equations, nested ones too, and how often each runs."""
+    """Yields all equations, nested ones too, and how often each runs if `jaxpr` runs `times` times.
+
+    Only the lengths of scans are counted. The body of a `while` and each branch count once.
+    """
     for equation in jaxpr.eqns:
         yield equation, times
         length = equation.params["length"] if equation.primitive.name == "scan" else 1
@@ -238,7 +250,10 @@ def cached[T](key: Hashable, make: Callable[[], T]) -> T:
 
 
 def make_cache(scope: Hashable, for_process: bool) -> Cache:
-    """Returns a cache for one run's programs. With `for_process`, later runs reuse them by `cached`."""
+    """Returns a cache for one run's programs.
+
+    With `for_process`, later runs with an equal `scope`, such as the placement, reuse them by `cached`.
+    """
     results: dict[Hashable, Any] = {}
 
     def cache[T](key: Hashable, make: Callable[[], T]) -> T:
@@ -253,7 +268,10 @@ def make_cache(scope: Hashable, for_process: bool) -> Cache:
 def compiled_once(
     cache: Cache, code: Hashable, mapped: Mapped, *arguments: PyTree, options: xla.Options | None = None
 ) -> jax.stages.Compiled:
-    """Compiles a function for these arguments, or returns the program that is cached for its `code`."""
+    """Compiles a function for these arguments, or returns the program that is cached for them.
+
+    `code` is a cache key for all that the function computes, like `Trace.code`.
+    """
     shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments))
     key = code, signature(arguments), *shardings
     return cache(key, lambda: mapped.lower(*arguments).compile(options))
@@ -267,7 +285,7 @@ def _results(key: Hashable) -> list[Any]:
 
 @functools.lru_cache(CACHE_SIZE)
 def _token(description: Hashable) -> object:
-    """Returns a small cache key in place of a description, which takes long to hash."""
+    """Returns the same object for equal descriptions, as a cache key that is faster to hash."""
     return object()
 
 
@@ -298,6 +316,7 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
                 described.append((variable.aval, numbers.setdefault(variable, len(numbers))))
         return tuple(described)
 
+    # This index ties the jaxpr to the values of its constants in the list.
     first_constant = len(constants) if jaxpr.constvars else None
     parts: list[Hashable] = [first_constant, describe_variables([*jaxpr.constvars, *jaxpr.invars])]
     constants.extend(jaxpr.consts)

@@ -93,7 +93,10 @@ def of_micro_batch(
     index: Array | int,
     once_a_step: OnceAStep,
 ) -> Gradient:
-    """Returns the gradient of one of a batch's equal parts, times its share of the batch's count."""
+    """Returns the gradient of micro-batch `index` of a batch, weighted so that those of all add up.
+
+    The weight is the micro-batch's share of the batch's units, or an equal share without a `count`.
+    """
     if micro_batches == 1:
         return _unless_empty(_backward(learner, params, model_state, batch, key), model_state)
     part = jax.tree.map(lambda leaf: leaf.reshape(micro_batches, -1, *leaf.shape[1:])[index], batch)
@@ -106,6 +109,8 @@ def of_micro_batch(
 
     units = None if learner.count is None else learner.count(batch)
     if once_a_step.leaves:
+        # The last micro-batch advances these leaves, even if it has no units itself, so they are read
+        # from `unmasked`. Only a whole batch without units leaves them as they are.
         advances = num_later == 0
         if units is not None:
             advances = advances & (units > 0)

@@ -16,7 +16,10 @@ class _Named(str):
 
 
 def of(config: Resolved) -> dict[str, dict[str, str]]:
-    """Returns each argument of a user's factories as text, by setting. This imports them."""
+    """Returns the arguments of a user's factories as text, by name. This imports the factories.
+
+    The result has the key "protocol" or "compressor" for each of the two that is a user's.
+    """
     by_setting: dict[str, dict[str, object]] = {}
     spec = config.spec
     if isinstance(spec, OwnSpec):
@@ -56,7 +59,7 @@ def describe(config: Resolved) -> Iterator[str]:
 def warnings(config: Resolved) -> Iterator[str]:
     """Yields a warning wherever a user's factory may not get what the user means."""
     if config.has_own_compressor:
-        size_settings, _ = config.sizes
+        size_settings, _ = config.sizes  # `fraction` and `bits`, if the user has given them
         argument_names: set[str] = set()
         for arguments in of(config).values():
             argument_names.update(arguments)

@@ -101,6 +101,7 @@ def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Ar
     """Returns each array by its path, as in "Dense_0/kernel".
 
     `stacked` is a tree of flags. An array that it marks holds several layers, and is split on `axis`.
+    None marks no array.
     """
     leaves = jax.tree.leaves_with_path(tree)
     marks = jax.tree.leaves(stacked) or [False] * len(leaves)

@@ -54,7 +54,7 @@ def map_workers(
             if in_axis is None:
                 values.append(argument)
                 axes.append(None)
-            else:
+            else:  # An array with a single row belongs to all workers of the device, and is not mapped.
                 values.append(jax.tree.map(lambda rows: rows[0] if len(rows) == 1 else rows, argument))
                 axes.append(jax.tree.map(lambda rows: None if len(rows) == 1 else 0, argument))
         out_axes = _UPDATE_AXES if isinstance(arguments[0], WorkerState) else _GRADIENT_AXES
@@ -156,6 +156,9 @@ def mean_on_device(scalar: Array) -> Array:
 
 
 def as_one_worker[Result](function: Callable[[], Result]) -> Result:
-    """Calls a function once for the workers of this device, as if the device had a single worker."""
+    """Calls a function once for the workers of this device, as if the device had a single worker.
+
+    The axis within the device is bound again with size 1, so collectives only combine the devices.
+    """
     results = jax.vmap(function, in_axes=None, axis_name=_REPLICAS, axis_size=1)()
     return layout.first_row(results)

@@ -2,6 +2,7 @@
 
 A task's wrapper is a transformation such as `optax.contrib.schedule_free`, which takes an optimizer.
 `OWN` is the value of a setting for which the task supplies the optimizer or the schedule.
+A traced setting, such as the learning rate, is an argument of the programs, and is not compiled in.
 """
 
 import functools
@@ -28,14 +29,18 @@ Optimizer = optax.GradientTransformationExtraArgs
 Join = Callable[[optax.GradientTransformation, Protocol], Optimizer]
 
 Inputs = Mapping[str, Any]
-"""What an optimizer may need of a step, by optax's names: `value`, `value_fn`, `grad_fn`, `obj_fn`."""
+"""What an optimizer may need of a step, by optax's names.
+
+`value` is the loss. `value_fn(params)` and `obj_fn(params)` compute it at other parameters, and
+`grad_fn(params, index)` computes the gradient there; `index` counts the inner steps of SAM.
+"""
 
 
 class Usage(NamedTuple):
     """How a task's optimizer and wrapper are called. `optimizer_needs.find` traces them to learn it."""
 
     rate: float | None = None
-    """The peak learning rate, if it is compiled in as a Python number."""
+    """The peak learning rate, if it is compiled in as a Python number; None if it is traced."""
     schedule: Literal["itself", "held", "value"] = "value"
     """How the task's optimizer gets a schedule. "itself": as that function, which the optimizer reads
     by its count. "held": as a constant function with the value at the run's step. "value": as that
@@ -50,15 +55,17 @@ class Usage(NamedTuple):
     """The extra arguments that the optimizer's `update` accepts."""
     accepted_by_wrapper: frozenset[str] | None = None  # None without a wrapper
     is_around: bool = False
-    """Whether the wrapper goes around the protocol. Behind an all-reduce it does not."""
+    """Whether the wrapper goes around both the local optimizer and the protocol. If the protocol
+    averages gradients, it goes around the local optimizer alone, unless a parameter is complex."""
     value_dtype: str | None = None
     """The dtype of the loss, if the optimizer or the wrapper reads `value`."""
     calls: tuple[str, ...] = ()
-    """Each call that a step makes to one of the functions among the `Inputs`."""
+    """The name of a function among the `Inputs`, once for each call that a step makes to it."""
     evaluated: Any = None
-    """The structure of the state from which the model is computed, if that is not the trained point."""
+    """The tree structure of the optimizer's state from which `eval_params` computes the model. None if
+    the model is simply the parameters that are trained."""
     code: Hashable = ()
-    """Stands for the user's code in the optimizer's step. See `Trace.code`."""
+    """A cache key for the operations and constants of the task's optimizer. See `Trace.code`."""
 
 
 GRADIENTS_ONLY = Usage()
@@ -103,7 +110,7 @@ def make_optimizer(
 
 
 def _held_at(schedule: optax.Schedule, steps_done: Array) -> optax.Schedule:
-    """Returns a schedule that ignores an optimizer's count. A constant count, such as 0, stays."""
+    """Returns a schedule with the value at `steps_done` for every count that is no Python number."""
     return lambda count: schedule(count if isinstance(count, int | float) else steps_done)
 
 
@@ -145,6 +152,7 @@ def is_alone(config: Resolved) -> bool:
 def like_a_number(scalar: Any) -> Any:
     """Returns a traced float that, like a Python number, takes the dtype of what it multiplies."""
     is_traced = isinstance(scalar, Tracer) and jnp.issubdtype(scalar.dtype, jnp.floating)
+    # `full_like` gives the result the weak type of 0.0.
     return lax.full_like(0.0, scalar) if is_traced else scalar
 
 
@@ -159,6 +167,7 @@ def as_arguments(traced: Mapping[str, Any]) -> dict[str, np.generic]:
 
 def placeholders(compiled: Resolved) -> dict[str, Any]:
     """Returns valid values of the traced settings, for answers that do not depend on them."""
+    # Streaming DiLoCo needs a multiple of `fragments`, with more than `delay` steps for each fragment.
     period = (compiled["fragments"] or 1) * (1 + (compiled["delay"] or 0))
     return {name: period if name in _COUNTS else 0.5 for name in compiled.traced}
 
@@ -170,15 +179,17 @@ def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -
     info = config.communication.protocol_info
     if spec.needs_key:
         seed = config.training.seed
+        # For the seed 0, the key stays None, and the protocol uses `run_key(0)` by default.
         if key is None and seed:
             key = gj.keys.run_key(seed)
         options["key"] = key
     if callable(rate) and spec.follows_learning_rate:
         options["learning_rate"] = rate
     elif info is not None and info.needs_learning_rate:
+        # A user's factory gets even a constant rate as a schedule, or None if the rate is unknown.
         is_known = config.optimization.schedule != OWN  # Otherwise the task's optimizer holds it.
         options["learning_rate"] = (lambda step: rate) if is_known else None
-    elif info is None and spec.follows_learning_rate:
+    elif info is None and spec.follows_learning_rate:  # a built-in protocol
         options["learning_rate"] = 1.0  # A constant rate cancels out, whatever its value.
     return options
 
@@ -330,7 +341,7 @@ def nodes_of(state: PyTree, is_wanted: Callable[[PyTree], bool]) -> list[PyTree]
 
 def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -> PyTree:
     """Returns the parameters that are scored and exported, given those that are trained."""
-    if not usage.is_around:
+    if not usage.is_around:  # The task's state is then nested in the state that has the protocol's too.
         state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
     task = config.task.import_task()
     if task.eval_params is not None:

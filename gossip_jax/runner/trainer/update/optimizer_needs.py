@@ -45,9 +45,9 @@ class _Trace(NamedTuple):
     """A step of the optimizer in its wrapper, without the protocol."""
 
     result: tuple[PyTree, PyTree]  # the shapes of the updates and the state
-    reads_value: bool
-    calls: tuple[str, ...]
-    code: Hashable
+    reads_value: bool  # whether the result depends on the loss
+    calls: tuple[str, ...]  # as in `Usage`
+    code: Hashable  # a cache key for the step's operations and constants
 
 
 def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.ShapeDtypeStruct) -> Usage:
@@ -66,9 +66,9 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     )
     usage = Usage(rate=config.optimization.learning_rate, code=(schedule_code, *marks, structure))
     if task.wrapper is None and task.eval_params is None:
-        if not config.data.plain_task:
+        if not config.data.plain_task:  # A run of an earlier release gives its optimizer no inputs.
             return Usage(code=Unique())
-        if task.optimizer is None:
+        if task.optimizer is None:  # The optimizer is built in, so its rate can be traced.
             return usage._replace(rate=None)
 
     # Trace the optimizer alone, on the parameters that the wrapper passes to it.
@@ -92,9 +92,10 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         with user_code("the task's wrapper"):
             usage, traced = _with_accepted(usage, "accepted_by_wrapper", trace)
         _, task_state = traced.result
+        # Protocols refuse complex arrays, so the wrapper must split them before the protocol gets them.
         is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(params))
         usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
-    elif config.optimization.clip:  # The first link of the chain is the trainer's clipping.
+    elif config.optimization.clip:  # Clipping makes the optimizer the second link of a chain.
         task_state = task_state[1]
     usage = usage._replace(
         calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
@@ -119,7 +120,10 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
 
 
 def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inputs:
-    """Returns inputs for tracing an optimizer without a batch. Their functions note their `calls`."""
+    """Returns inputs for tracing an optimizer without a batch.
+
+    `value` stands for the loss. Each function appends its name to `calls` when it is called.
+    """
     calls = [] if calls is None else calls
 
     def objective(name: str) -> Callable[[PyTree], Array]:
@@ -160,23 +164,30 @@ def _trace(
     dtypes = loss.dtype, jnp.int32, jnp.result_type(float)
     scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in dtypes)
     traced = Trace(step, *scalars, params, params)
-    _, (reads_value, *_) = traced.part(True)
+    _, (reads_value, *_) = traced.part(True)  # whether any result reads the first argument
     return _Trace(traced.result, reads_value, tuple(calls), traced.code)
 
 
 def _of_optimizer(
     config: Resolved, usage: Usage, trace: Callable[[Usage], _Trace]
 ) -> tuple[Usage, _Trace]:
-    """Finds how the optimizer takes a schedule: as a function if it can, and otherwise as a value."""
-    passing = "held" if schedule_count.may_skip(config) else "itself"
+    """Returns the usage with the optimizer's `schedule` and `accepted`, and the trace for that usage.
+
+    The optimizer gets a schedule as a function if it can take one, and otherwise as a value.
+    """
+    # The count of a worker that skips steps falls behind the run's, so it must not select the rate.
+    as_function = "held" if schedule_count.may_skip(config) else "itself"
     try:
-        return _with_accepted(usage._replace(schedule=passing), "accepted", trace)
-    except TypeError, ValueError:  # An error that the schedule did not cause is raised again.
+        return _with_accepted(usage._replace(schedule=as_function), "accepted", trace)
+    except TypeError, ValueError:  # If the schedule was not the cause, this attempt fails too.
         return _with_accepted(usage._replace(schedule="value"), "accepted", trace)
 
 
 def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -> tuple[Usage, _Trace]:
-    """Offers all extra arguments, and leaves out those that a part of a chain, such as SAM, rejects."""
+    """Returns the usage with the extra arguments that `update` accepts in its `field`, and the trace.
+
+    It offers all of them, and leaves out those that a part of a chain, such as SAM, rejects by name.
+    """
     accepted = _OFFERED
     while True:
         change: dict[str, Any] = {field: accepted}

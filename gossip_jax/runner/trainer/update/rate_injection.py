@@ -45,6 +45,7 @@ def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs
     initial = Trace(init, _RATE, params)
 
     def reads_rate(path: KeyPath) -> bool:
+        """Returns whether a leaf of the initial state depends on the first argument, the rate."""
         is_wanted = jax.tree.map_with_path(lambda other, _: other == path, initial.result)
         _, is_read = initial.part(is_wanted)
         return is_read[0]
@@ -60,6 +61,7 @@ def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs
         later = local_optimizer(config, lambda _: rate, usage, inputs)
         return later.update(grads, init(first_rate, params), params, round=silent_round(1, 1))
 
+    # A step computes the injected leaves again, so none of its results should read `first_rate`.
     _, (reads_first_rate, *_) = Trace(step, _RATE, _RATE, params, params).part(True)
     if reads_first_rate:
         raise ValueError(

@@ -37,7 +37,7 @@ def differs_from_steps(
     """Returns whether the optimizer or the wrapper reads the schedule by a count other than the run's.
 
     The count is the run's only if all leaves of the state that it depends on are numbers that grow by
-    one in every step.
+    one in every step, and if no worker skips steps.
 
     Args:
       config: the settings.
@@ -64,6 +64,8 @@ def differs_from_steps(
         return jax.tree.leaves(state)
 
     state = Trace(make_optimizer(rate).init, params).result
+    # `part(False)` removes all results, so only the arguments that decide the count are still read.
+    # `is_read` has an entry for each leaf of the state, and then for each leaf of the parameters.
     _, is_read = Trace(functools.partial(next_state, marked_rate), state, params).part(False)
     count_leaves = [index for index, decides_count in enumerate(is_read) if decides_count]
     if not count_leaves:
@@ -76,12 +78,15 @@ def differs_from_steps(
 
 
 def _grows_by_one(step: Trace, index: int) -> bool:
-    """Returns whether a step adds one to a leaf of the state, whatever the other leaves hold."""
+    """Returns whether a step adds one to a leaf of the state, whatever the other leaves hold.
+
+    `step` maps the state and the parameters to the leaves of the next state.
+    """
     leaf = step.result[index]
-    code, is_read = step.part([other == index for other in range(len(step.result))])
+    jaxpr, is_read = step.part([other == index for other in range(len(step.result))])
     is_number = leaf.ndim == 0 and jnp.issubdtype(leaf.dtype, jnp.number)
     if not is_number or sum(is_read) != 1 or not is_read[index]:
         return False
     counts = np.arange(_TRIED_COUNTS).astype(leaf.dtype)
-    (next_counts,) = jax.vmap(functools.partial(eval_jaxpr, code, step.constants))(counts)
+    (next_counts,) = jax.vmap(functools.partial(eval_jaxpr, jaxpr, step.constants))(counts)
     return np.array_equal(next_counts, counts + 1)

@@ -25,7 +25,7 @@ def replaced(model_state: PyTree, leaves: Leaves) -> PyTree:
 def count_traffic(rounds: gj.Round, is_due: np.ndarray, leaves: Leaves) -> traffic.Traffic:
     """Counts the bytes that `combined` adds to the protocol's exchanges in the rounds that are due."""
     sent = traffic.all_reduce(traffic.select_rounds(rounds, is_due), jax.eval_shape(_as_sent, leaves))
-    return traffic.Traffic(0, sent.bytes_sent, sent.bytes_unneeded)
+    return traffic.Traffic(0, sent.bytes_sent, sent.bytes_unneeded)  # It adds no exchanges.
 
 
 def combined(leaves: Leaves, takes_part: Array, mean: Callable[[Leaves], Leaves]) -> Leaves:

@@ -5,6 +5,8 @@
 A batch's units are what its loss is a mean over, such as tokens. A task's `count` gives their number.
 A `correcting` protocol, such as corrected gossip, learns a correction of every step from its exchanges.
 The pull is the change by which such an exchange moves a worker towards its peers.
+A traced setting, such as the learning rate, is an argument of the programs, and is not compiled in.
+A route is a permutation of the workers over which a round sends. A silent round uses none.
 """
 
 import dataclasses
@@ -124,7 +126,7 @@ class Step:
 
     Attributes:
       config: the settings that are compiled in.
-      learner: maps the frozen parameters, and the step if it matters, to the task's functions.
+      learner: `(frozen, step=1) -> Learner`, the task's functions with these frozen parameters.
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
       usage: how the task's optimizer and wrapper are called.
       values: the names of the additional values that the loss returns, sorted.
@@ -163,7 +165,7 @@ class Step:
 
     @functools.cached_property
     def averages_until(self) -> float:
-        """The last step at which the workers average their gradients."""
+        """The last step at which the workers average their gradients: 0 if never, inf if always."""
         if self.config.spec.name == "post_local_sgd" and self.config.spec.has("start"):
             return self.config["start"]
         return math.inf if self.config.spec.averages_gradients else 0
@@ -197,7 +199,11 @@ class Step:
         return products.in_fixed_order(function) if self.orders_products else function
 
     def exchanged(self, params: PyTree) -> PyTree:
-        """Returns the shapes of what the protocol exchanges, given those of the parameters."""
+        """Returns the shapes of what the protocol exchanges in a step, given those of the parameters.
+
+        If the optimizer computes further gradients, as SAM does, and the protocol averages gradients,
+        the result is a tuple with the shapes of each gradient.
+        """
         if self.usage.is_around:
             rate, _ = self._parts
             params = optimizer_needs.inside_wrapper(self.config, rate, params)
@@ -229,7 +235,10 @@ class Step:
         return int((update_steps <= steps).sum())
 
     def _multi_steps_updates(self, count: int) -> np.ndarray | None:
-        """Returns the first `count` steps at which a task's `optax.MultiSteps` updates, or None."""
+        """Returns the first `count` steps at which the task's `optax.MultiSteps` updates.
+
+        Returns None if the optimizer is no `optax.MultiSteps`, or if the task has a wrapper.
+        """
         if self.config.optimization.optimizer != OWN or self.usage.accepted_by_wrapper is not None:
             return None
         rate, _ = self._parts
@@ -255,6 +264,8 @@ class Step:
             return {"exchange": counts}
         if len(counts) == 1:
             return {"silent": None}
+        # A single run launches "exchange" only for a round with a route, so the count 0 is left out. A
+        # group launches it if any of its runs communicates, and the others may be silent then.
         return {"silent": None, "exchange": counts if is_group else counts[1:]}
 
     def init(self, params: PyTree, model_state: PyTree, traced: Traced) -> WorkerState:
@@ -277,6 +288,7 @@ class Step:
             state = Trained(jax.tree.map(jnp.copy, params), state)
         if self.config.exchanges_apart:
             correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
+            # The state is that of a chain: the local optimizer's, and then the protocol's.
             state = state[0], SeparateState(state=state[1], correction=correction)
         return WorkerState(params, state, model_state)
 
@@ -297,7 +309,11 @@ class Step:
         round: gj.Round,
         key: Array,
     ) -> tuple[WorkerState, Array]:
-        """Computes a batch's gradient and applies it. Returns the state and the step's `Column`s."""
+        """Computes a batch's gradient and applies it. Returns the state and the step's `Column`s.
+
+        All workers share `run_key`, which the protocol gets. `key` is for the loss of this worker and
+        step.
+        """
         learner = self.learner(traced.get(FROZEN), round.step)
 
         def gradient_at(params: PyTree) -> Gradient:
@@ -355,9 +371,11 @@ class Step:
         index: Array,
         micro_batch: Array,
     ) -> Gradient:
-        """Adds a micro-batch's gradient to `total`."""
+        """Returns a micro-batch's gradient, added to `total` unless that is None."""
         workers = axis.bound("workers")
         backward = self.backward
+        # An absent worker that is alone on its device computes nothing. With several workers on a
+        # device, `vmap` would run both branches of the conditional.
         if self.config.communication.participation < 1 and workers.replicas is None:
             assert shared.absent is not None
             backward = functools.partial(_zeros_if, shared.absent[index, workers.worker()], backward)
@@ -413,8 +431,10 @@ class Step:
     ) -> tuple[WorkerState, Tally]:
         """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
         round = _at_step(shared.rounds, index)
+        # A silent step gets a round without the run's graph, so that all graphs share its program. A
+        # user's protocol gets the round that was drawn, marked as having no routes: `range(1)`.
         if counts is None and not isinstance(self.config.spec, OwnSpec):
-            round = silent_round(round.num_workers, round.step)  # All graphs then share a program.
+            round = silent_round(round.num_workers, round.step)
         else:
             round = round.replace(num_routes=counts or range(1))
 
@@ -551,7 +571,9 @@ class Step:
         """Weights the workers, so that averaged gradients equal one gradient on all their batches.
 
         Returns:
-          The result with the loss of all batches, and the weight of this worker's gradient in the mean.
+          The gradient with the loss and values of all workers' batches, and the weight of this worker's
+          `grads` in the mean. The weight is None if all count equally. The gradient stays as it is if
+          the workers never average, or if no units are counted and the optimizer reads no loss.
         """
         is_counted = gradient.units is not None and self.config.data.plain_task
         if not self.averages_until or not (is_counted or self.usage.value_dtype):
@@ -656,12 +678,17 @@ def _update_and_tally(
     round: gj.Round,
     shared: Shared,
 ) -> tuple[WorkerState, Tally]:
-    """Runs an update unless the worker skips the step, and adds its measurements to the tally."""
+    """Runs an update unless the worker skips the step, and adds its measurements to the tally.
+
+    `update` is `(state, batch_or_gradient, round, key) -> (state, measurements)`.
+    """
     key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker_id(shared, axis.worker_index()))
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
         gains = (shared.varying or {}).get("gain")
         if gains is not None:
+            # Corrected gossip shrinks its correction when the gain falls. A worker that skips the step
+            # must do so too, so that the sum of the corrections stays zero.
             state = faded(state, gains[round.step - shared.rounds.step[0]])
     state, measured = update(state, batch_or_gradient, round, key)
     tally = tally._replace(totals=_add_measurements(tally.totals, measured))
