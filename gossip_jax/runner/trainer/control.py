@@ -196,7 +196,7 @@ class Control:
           epoch_loss: the sum of the epoch's losses, their number, and the step before the epoch.
           bytes_sent: the bytes sent so far, as a mean over workers.
           cost: maps a p to the bytes that a worker would send up to the next decision.
-          agreed: returns the values of the first process.
+          agreed: maps this process's [p, α] to those of the first process.
 
         Raises:
           ValueError: the controller fails, or returns anything but allowed values.
@@ -212,6 +212,7 @@ class Control:
             new_total -= earlier[-1].epoch_loss
             new_count -= earlier[-1].epoch_steps
         loss = new_total / new_count if new_count else math.nan
+        # p and α are placeholders until the controller has answered.
         measured = Decision(
             step, distance, loss, bytes_sent, p=0, alpha=0, epoch_loss=total, epoch_steps=count
         )
@@ -257,7 +258,10 @@ class Control:
     def _answer(
         self, measured: Decision, earlier: Sequence[Decision], cost: Callable[[float], float]
     ) -> list[float]:
-        """Returns p and α after a measurement."""
+        """Returns [p, α] after a measurement.
+
+        A value stays as it was if the controller leaves it out, or if the distance is not finite.
+        """
         assert self._controller is not None
         values = self._config.select(("p", "alpha"))
         if earlier:
@@ -289,6 +293,7 @@ class Control:
                 f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
                 f"got {answer!r:.80}"
             )
+        # The budget has held p back if the built-in controller would answer differently without it.
         target = self._config.communication.target_distance or math.inf
         if not self._has_warned and now.distance > target and answer != consensus_control(now, target):
             self._has_warned = True

@@ -200,7 +200,8 @@ def _as_arrays(examples: PyTree, what: str, may_hold_strings: bool) -> PyTree:
             f"{what} must be arrays with the same number of examples, at least one, on their first "
             f"axis; got shapes {shapes[:8]}"
         )
-    # Strings are allowed only beside at least one column of numbers.
+    # Strings are allowed only beside at least one column of numbers. Otherwise `numeric_leaves` is
+    # empty, so all leaves are checked.
     numeric_leaves = jax.tree.leaves(without_strings(arrays)) if may_hold_strings else []
     for leaf in numeric_leaves or jax.tree.leaves(arrays):
         if leaf.dtype.kind in "OSUM":  # objects, bytes, strings or dates
@@ -216,7 +217,8 @@ def _load_frozen(reference: TaskReference, memory_limit: int | None = None) -> P
     frozen = reference.load().frozen
     what = f"the frozen function of {reference.text}"
     if callable(frozen):
-        # Checkpoints lack these values, and `export` computes them again without an accelerator.
+        # Checkpoints lack these values, and `export` computes them again without an accelerator. So
+        # training computes them on the CPU too, and the exported model has the same values.
         with jax.default_device(_cpu()), user_code(what):
             frozen = keywords.call(frozen, memory_limit=memory_limit or memory.host_limit())
     checks.require_frozen(frozen, what)
@@ -328,7 +330,10 @@ def _groups(reference: TaskReference, examples: PyTree) -> np.ndarray | None:
 
 
 def _marked_leaves(reference: TaskReference, name: str, params: PyTree) -> PyTree:
-    """Calls the task's `stacked` or `outputs_first`, and returns a boolean for each leaf."""
+    """Calls the task's `stacked` or `outputs_first`, and returns a boolean for each leaf.
+
+    A scalar is never marked. The result is None if the task lacks that function.
+    """
     function = getattr(reference.load(), name)
     if function is None:
         return None
@@ -346,7 +351,8 @@ def call_of(task: Task, frozen: PyTree, name: str, *arguments: Any, **offered: A
     """Calls one of a task's functions, with those of `frozen` and `offered` that it names."""
     function = getattr(task, name)
     offered["frozen"] = frozen
-    if "state" in offered:  # Equinox invalidates the containers that a layer has read
+    if "state" in offered:
+        # The function gets new containers, since Equinox invalidates those that a layer has read.
         offered["state"] = jax.tree.map(lambda leaf: leaf, offered["state"])
     # If the task has no frozen parameters or no state, that argument keeps its default.
     if frozen is None and keywords.has_default(function, "frozen"):
@@ -403,8 +409,12 @@ def _learner(task: Task, frozen: PyTree) -> Learner:
         return loss_value, (new_state, recorded)
 
     def score(params: PyTree, state: PyTree, batch: PyTree) -> PyTree:
-        """Returns a batch's scores, to be added over batches. Means are scaled by the batch's size."""
-        if task.score in (None, task.loss):
+        """Returns a batch's scores, to be added over batches.
+
+        With `finish`, they are any pytree of sums. Otherwise they are scalars by name, and each listed
+        metric that is a mean is multiplied by the number of examples.
+        """
+        if task.score in (None, task.loss):  # the loss serves as the score
             loss_value, _, values = forward(params, state, batch, jax.random.key(0))
             checks.require_values(values)
             listed = {metric.name for metric in task.metrics}

@@ -55,6 +55,7 @@ def is_source(split: Any) -> bool:
 
 
 def _is_list_of_examples(split: object) -> bool:
+    """Returns whether a split is a list of examples. A short list of arrays with axes holds columns."""
     if not isinstance(split, list):
         return False
     return len(split) > _MAX_COLUMNS or not all(getattr(item, "ndim", 0) for item in split)
@@ -140,6 +141,7 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     stack = _Stacker(examples(np.zeros(1, int))[0], what)
 
     def read(visits: np.ndarray, is_batch: bool = True) -> PyTree:
+        """Returns stacked examples. Unless `is_batch`, they include their strings and other objects."""
         if not is_mapped:
             return stack(examples(visits), visits % num_examples, is_batch)
         parts = readers.read(
@@ -225,6 +227,7 @@ def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
         if get_batch and len(indices) > 1:
             for index in indices:  # this raises for the example that fails
                 _fetch(source, [index], what)
+        # Without `__getitems__`, the example that failed is the first that was not copied.
         failed = " or ".join(map(str, indices)) if get_batch else indices[len(copies)]
         raise UserCodeError(f"{error}, at index {failed} of {what}") from error
     if len(copies) != len(indices):
@@ -253,9 +256,10 @@ def _is_array_as_list(value: object) -> bool:
 
 
 def _as_array(value: Any) -> np.ndarray:
+    """Like `np.asarray`, but lists of unequal lengths give an object, which counts as not numeric."""
     try:
         return np.asarray(value)
-    except ValueError:  # lists of unequal lengths
+    except ValueError:
         return np.array(None)
 
 
@@ -271,12 +275,16 @@ class _Stacker:
         self._first = data.without_strings(jax.tree.map(_as_array, first, is_leaf=_is_array_as_list))
         self._what = what
         columns = {path for path, _ in jax.tree.leaves_with_path(self._first)}
+        # If there is only one column of numbers, the task is taken to read it.
         self.used: set[KeyPath] = columns if len(columns) == 1 else set()
 
     def __call__(
         self, examples: Sequence[PyTree], indices: np.ndarray, is_batch: bool = True
     ) -> PyTree:
-        """Stacks examples. Unless `is_batch`, what cannot be stacked becomes an array of objects."""
+        """Stacks examples. Unless `is_batch`, what cannot be stacked becomes an array of objects.
+
+        `indices` are their indices in the source, which serve only for messages.
+        """
 
         def stacked(path: KeyPath, first: PyTree, values: Sequence[Any]) -> PyTree:
             """Stacks the subtrees at `path`: `values` has one for each example, shaped like `first`."""
@@ -342,7 +350,10 @@ def _stacked_column(
 def require_32_bits(
     examples: PyTree, used: set[KeyPath], what: str, indices: np.ndarray | range, unit: str = "index"
 ) -> None:
-    """Raises ValueError if JAX would cut off an integer in the `used` columns of some arrays."""
+    """Raises ValueError if JAX would cut off an integer in the `used` columns of some arrays.
+
+    The message calls the arrays `what`, and their row i `unit` and `indices[i]`, as in "step 7".
+    """
     for path, leaf in jax.tree.leaves_with_path(examples):
         if path in used:
             _require_range(leaf, leaf.dtype, f"{what}, example{keystr(path)},", indices, unit)
@@ -365,7 +376,7 @@ def _require_range(
 
 
 def holds(dtype: np.dtype, other: np.dtype) -> bool:
-    """Returns whether values of another dtype can be converted to `dtype` on the devices."""
+    """Returns whether JAX promotes another dtype to `dtype` on the devices, as int32 to float32."""
     if other.kind in "OSUTMm":  # objects, bytes, strings, dates or durations
         return False
     dtype = jax.dtypes.canonicalize_dtype(dtype)

@@ -67,7 +67,8 @@ class CodeFiles(NamedTuple):
         return self != CodeFiles.of(self.files[0], self.root)
 
 
-_imported: dict[tuple[str, Path], tuple[ModuleType, CodeFiles | None]] = {}  # by location and directory
+# The results of `_import`, by location and directory.
+_imported: dict[tuple[str, Path], tuple[ModuleType, CodeFiles | None]] = {}
 _noted_modules: dict[str, ModuleType] = {}  # the modules that `noting_imports` has seen, by name
 
 
@@ -276,8 +277,9 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, C
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
         try:
-            with _importing(setting, location):  # from its source, since bytecode can be stale
+            with _importing(setting, location):
                 sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look it up
+                # The file is compiled here, since Python's cached bytecode can be stale.
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
         except BaseException:
             # Even after Ctrl-C, the next call must not use a module that ran only in part.
@@ -303,7 +305,7 @@ def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
     """Lets a task import the modules of its directory before any others, as a script does.
 
     Modules of the same names that this package or another task has imported are hidden meanwhile. The
-    module named `but` is never hidden.
+    module named `but` is never hidden. The directory stays on `sys.path` after the context.
     """
     sys.path[:] = [str(directory), *(entry for entry in sys.path if entry != str(directory))]
     importlib.invalidate_caches()
@@ -338,7 +340,7 @@ def parse_arguments(
     setting: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
 ) -> dict[str, Any]:
     """Converts NAME=VALUE to the keyword arguments of a user's function, or raises ValueError."""
-    # The annotation of **kwargs, if the function has them.
+    # This holds the annotation of **kwargs, and is empty if the function has none.
     kwargs_annotations = [
         str(parameter.annotation)
         for parameter in parameters.values()
@@ -350,7 +352,7 @@ def parse_arguments(
         if not equals or not (kwargs_annotations or name in parameters):
             names = f"takes {', '.join(parameters)}" if parameters else "takes none"
             raise ValueError(f"{setting} must be NAME=VALUE, and {reference} {names}; got {argument}")
-        if "keywords.Verbatim" in kwargs_annotations:
+        if "keywords.Verbatim" in kwargs_annotations:  # the function parses the text itself
             settings[name] = text
             continue
         parameter = parameters.get(name)
@@ -379,6 +381,7 @@ def syntax(node: object) -> str:
     fields = dict(ast.iter_fields(node))
     if isinstance(node, ast.JoinedStr):
         fields["values"] = [part for part in node.values if getattr(part, "value", None) != ""]
+    # The field "kind" only says whether a string has the prefix u.
     names = [name for name in sorted(fields) if fields[name] not in (None, []) and name != "kind"]
     content = ",".join(f"{name}={syntax(fields[name])}" for name in names)
     return f"{type(node).__name__}({content})"

@@ -145,7 +145,8 @@ def _changes_by_exchange(totals: np.ndarray, roundings: Iterable[np.ndarray]) ->
     differs = change > _NEGLIGIBLE * np.abs(totals).sum(axis=0)
     if differs.any():
         differs &= change > _MARGIN * sum(roundings)
-    # A mean that is finite on the sample is not 0 / 0 on some of its examples. It may overflow.
+    # If a mean is finite on the sample, it is not NaN on a batch of some of those examples, whereas a
+    # ratio can be 0 / 0 there. An infinity proves nothing, since a mean may overflow.
     return differs | (np.isfinite(totals[0]) & np.isnan(totals[1:]).any(axis=0))
 
 

@@ -3,7 +3,7 @@
 The identity is a digest for each named *part*, such as "training data". A *sketch* summarises data so
 that a difference in the last bits of floats can be told from an edit; an *outline* also allows for
 the rounding of another kind of device. A *reading* records what a worker has read from a source or a
-stream, with the sketch of a sample of it.
+stream, with the sketch of a sample of it. The digest `INCOMPLETE` marks a part that cannot be compared.
 """
 
 import functools
@@ -59,7 +59,8 @@ class DataIdentity:
     The arguments are those of `Identity`, which holds this object as `data`.
 
     Attributes:
-      has_version: whether the user vouches for all that cannot be compared, by `Dataset.about`.
+      has_version: whether `Dataset.about` has a version or a checksum, which stands for all that cannot
+        be compared.
       needs_readings: whether the run records what it reads, and is compared by reading that again.
     """
 
@@ -77,7 +78,8 @@ class DataIdentity:
         self._known = known
         self._batches = batches
         self._order = tuple(config.select(OF_THE_ORDER).values())
-        # A built-in task comes with a checksum of its data, and a user may give one too.
+        # A built-in task comes with a checksum of its data, and a user may give one too. It replaces
+        # the digests of the data. An `adapter.Checksum` was computed on loading, and does not count.
         self._has_checksum = not isinstance(dataset.about.get("sha256"), adapter.Checksum)
         self.has_version = self._has_checksum or "version" in dataset.about
         self.needs_readings = isinstance(dataset.train, Stream | LazyExamples) and not self.has_version
@@ -124,7 +126,11 @@ class DataIdentity:
         return {"shards": self._once("shards", self._classes, self._config.data.shards == "by_group")}
 
     def _of_reading(self) -> dict[str, str]:
-        """Returns the part of a stream or a source that is trained on."""
+        """Returns the part of a stream or a source that is trained on. Arrays have no such part.
+
+        Its digest covers no examples. A stream's only says how it is compared: by its version
+        ("described") or by readings ("read"). A source's covers its length and shapes.
+        """
         if self._has_checksum:
             return {}
         train = self._dataset.train
@@ -133,7 +139,9 @@ class DataIdentity:
         if not isinstance(train, LazyExamples):
             return {}
         digest = self._as_read(_shapes_of(train))
-        if train.redraws and self.has_version:  # With a version, no reading would show the redrawing.
+        # With a version, no reading would show that each pass draws new random numbers, so the digest
+        # says it.
+        if train.redraws and self.has_version:
             digest += " in passes"
         return {"training data": digest}
 
@@ -170,7 +178,10 @@ class DataIdentity:
         return self._once("sample", read, self._order, worker, reading)
 
     def first_batches(self) -> str:
-        """Digests the first batch of each worker, if the run is compared by what it reads."""
+        """Digests the first batch of each worker, if the run is compared by what it reads; else "".
+
+        If two readings differ, the digest covers no batch.
+        """
 
         def digest() -> str:
             workers = range(self._config.training.workers if self.batches.is_repeatable else 0)
@@ -180,7 +191,11 @@ class DataIdentity:
 
     @functools.cached_property
     def _sets(self) -> dict[str, PyTree]:
-        """The parts that are digested before the run. The validation data may be None."""
+        """The arrays or sources that are digested before the run, by the name of their part.
+
+        The validation data is None if its examples are not digested here. Its part then covers only
+        the settings `_held_out`.
+        """
         dataset = self._dataset
         sets: dict[str, PyTree] = {"validation data": None}
         if not self._has_checksum:
@@ -214,11 +229,15 @@ class DataIdentity:
         if isinstance(examples, LazyExamples):
             return Floats(sketch)
         outline = self._once(f"outline of {name}", lambda: outlines.of(examples))
+        # As in `Floats.of`, the outline begins with a value that must be exactly equal, by default 0.
         held_out_settings = self._held_out if name == "validation data" else 0
         return Floats(sketch, (hashing.of_text(held_out_settings), *outline))
 
     def _digest(self, name: str) -> str:
-        """Hashes a part. A source is hashed by its shapes if it has a version, else by its sketch."""
+        """Hashes a part: arrays whole, a source with a version by its shapes, another by its sketch.
+
+        A source without a version that differs between two readings gives `INCOMPLETE`.
+        """
         examples = self._sets[name]
         if not isinstance(examples, LazyExamples):
             digest = self._once(name, lambda: hashing.of_arrays(examples))
@@ -238,6 +257,7 @@ class DataIdentity:
         return [self._dataset.num_validation, self._dataset.scores_initial]
 
     def _has_floats(self, examples: PyTree) -> bool:
+        """Returns whether a part's digest covers floats. A source's does only if it hashes a sketch."""
         if isinstance(examples, LazyExamples):
             return examples.is_repeatable and not self.has_version and self._has_floats(examples.sample)
         dtypes = (
@@ -272,7 +292,7 @@ class DataIdentity:
         return self.batches.is_repeatable if isinstance(train, Stream) else data.is_repeatable(train)
 
     def _classes(self) -> str:
-        """Digests the labels or groups that decide the shards, whatever their names."""
+        """Digests the labels or groups that decide the shards, by their ranks and not their values."""
         task = self._config.task
         classify = task.groups if self._config.data.shards == "by_group" else task.labels
         ids = None if classify is None else classify(self._dataset.train)

@@ -141,7 +141,10 @@ class Identity:
         return parts
 
     def finish(self, totals: np.ndarray) -> dict[str, float]:
-        """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails."""
+        """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails.
+
+        `totals` are the flat sums of a score over a set, as `scoring.sums_of` returns them.
+        """
         scored = self._scored(self._task.eval_batch_size)
         score_shapes = self._traces("score", self.frozen(), *self._initial_model, scored).result
         finish = self._traces.learner(self.frozen()).finish
@@ -172,7 +175,7 @@ class Identity:
         return _joined(drawn, hash(draw.graph))
 
     def _once[T](self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
-        """Calls a method once for all runs with the same dataset and `key`."""
+        """Calls a method once for all runs with the same dataset and `key`, whatever `arguments`."""
         key = (function.__name__, self.config.data_key, key)
         if key not in self._known:
             self._known[key] = function(*arguments)
@@ -201,10 +204,14 @@ class Identity:
 
     @property
     def _initial_model(self) -> tuple[PyTree, PyTree]:
+        """The shapes of the parameters and of the model's state."""
         return self._traces("init", self.frozen(), keys.run_key(0)).result
 
     def _plain_model(self, batch_size: int) -> Parts:
-        """Digests the model without `jax.jit` around loss and score, and with the default batches."""
+        """Digests the model without `jax.jit` around loss and score, or as written if that fails.
+
+        With `strict_task`, the score is digested for the default `eval_batch_size`, not the task's.
+        """
         task = self._task
         unwrapped: dict[str, Any] = {}
         for name in ("loss", "score"):
@@ -226,7 +233,11 @@ class Identity:
         return data.batch_shapes(self._dataset.test, min(size, data.number_of(self._dataset.test)))
 
     def _model(self, batch_size: int, eval_batch_size: int | None = None) -> Parts:
-        """Digests the task's `init`, loss and score as they are written."""
+        """Digests the task's `init`, loss and score as they are written.
+
+        `eval_batch_size` replaces the task's. A `finish` runs on the host, so the digest only notes it
+        as "replayed", and its answers are compared instead.
+        """
         task = self._task
         model = self._initial_model
         key = keys.run_key(0)
@@ -249,6 +260,7 @@ class Identity:
         settings = self.config.optimization
         rate = settings.learning_rate if callable(task.optimizer) else None
         key = rate, settings.optimizer, settings.schedule, config.own_optimizer_args
+        # The optimizer is digested alone if that is possible, and otherwise as a step calls it.
         digest = INCOMPLETE
         if task.wrapper is None and task.eval_params is None:
             digest = self._once(self._optimizer, key=key)
@@ -257,7 +269,10 @@ class Identity:
         return {"optimizer": digest}
 
     def _optimizer(self) -> str:
-        """Digests the task's optimizer and schedule alone, which fails if they need the loss."""
+        """Digests the task's optimizer and schedule alone; `INCOMPLETE` if tracing them alone fails.
+
+        That happens if the optimizer needs more of the loss than its value and gradient.
+        """
         config = self.config
         task = self._task
         params, _ = self._initial_model
@@ -272,6 +287,7 @@ class Identity:
         """Digests the optimizer as a step calls it: in its wrapper, and followed by `eval_params`."""
         config = self.config
         params, _ = self._initial_model
+        # This step has no protocol, so the wrapper cannot go around one.
         usage = optimizer_needs.find(config, 1, params, _VALUE)._replace(is_around=False)
 
         def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
@@ -338,7 +354,11 @@ class Identity:
 
 
 def _joined(*values: object) -> str:
-    """Digests several values. The result is incomplete if a digest among them is."""
+    """Digests several values. The result is incomplete if a digest among them is.
+
+    If some are a `Digest`, which can be compared up to rounding, so is the result. The other values
+    must then still be exactly equal.
+    """
     digests = [value for value in values if isinstance(value, str)]
     if INCOMPLETE in digests:
         return INCOMPLETE

@@ -67,6 +67,7 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     if worker_keys.paths_of_keys(model_state):
         streams = traced.effects(()).streams
     once_a_step = _once_a_step(config, program, traced, batch, streams)
+    # These leaves affect training, and would differ between workers whose parameters are equal.
     shared = traced.drifting(streams) if _shares_state(config, program) else ()
     if shared and config.communication.share_statistics is None:
         path = _paths(model_state)[shared[0]]
@@ -139,7 +140,7 @@ def _traced_loss(program: Program, gradient: Trace) -> TracedLoss:
     params, _ = program.initial_model.result
     takes_step = program.learner(program.frozen).loss_at is not None
     first_state_index = len(jax.tree.leaves((program.frozen, params)))
-    if takes_step:
+    if takes_step:  # the step is the trace's first argument
         first_state_index += 1
     return TracedLoss(gradient, first_state_index)
 
@@ -152,6 +153,8 @@ def _once_a_step(
     config: Resolved, program: Program, traced: TracedLoss, batch: PyTree, streams: frozenset[str]
 ) -> OnceAStep:
     """Returns the model state that advances once a step, however many micro-batches that has.
+
+    The sets in this function hold indices of the state's leaves.
 
     Raises:
       ValueError: training reads state that micro-batches cannot advance as the whole batch does.
@@ -174,11 +177,12 @@ def _once_a_step(
         )
     # State that serves only the statistics of batches, such as their count, must advance with them.
     per_micro_batch = dependencies.upstream(depend_on_batch) - read_by_training
-    leaves = dependencies.of_leaf.keys() - per_micro_batch
+    leaves = dependencies.of_leaf.keys() - per_micro_batch  # `of_leaf` has the leaves that change
     if not leaves:
         return OnceAStep()
     key_leaves = {index for index, path in enumerate(paths) if path in streams} - per_micro_batch
-    # A count of examples reads only the batch's shape, which shows in the code for another size.
+    # A count of examples reads only the batch's shape, so it seems not to depend on the batch. Such a
+    # leaf is found by tracing again: its jaxpr for a whole batch differs from that for a micro-batch.
     reads_size = False
     with contextlib.suppress(UserCodeError):  # the loss may take only the size of a micro-batch
         shapes = data.batch_shapes(batch, data.number_of(batch))
@@ -216,7 +220,8 @@ def per_worker_keys(program: Program, streams: frozenset[str]) -> frozenset[str]
         with retracing.anew():
             _, protocol_state = trace_init(step.exchanged(state.params))
         shared = worker_keys.paths_of_keys(protocol_state)
-        # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
+        # The protocol's keys must stay equal. They are found by the ends of their paths: what follows
+        # the first index, as in "[1].key", is the same whichever optimizer the protocol is joined to.
         shared_suffixes = tuple(path.partition("]")[2] or path for path in shared)
         differing |= {f".opt_state{path}" for path in paths if not path.endswith(shared_suffixes)}
     return frozenset(differing)
@@ -266,9 +271,12 @@ def own_flags(config: Resolved) -> str:
 
 
 def check_options(config: Resolved, key: Array) -> None:
-    """Raises ValueError if the protocol refuses its options or its rounds."""
+    """Raises ValueError if the protocol refuses its options or its rounds.
+
+    A protocol with a user's code is not built here, but by `check_own_protocol`.
+    """
     round = jax.eval_shape(config.draw, key, 1)
-    # The program cannot check α, which it traces.
+    # α is checked here, since the program gets it as an argument and cannot check its value.
     config.spec.check(round, **config.protocol_options)
     if own_flags(config):
         return
@@ -284,7 +292,8 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     what = own_flags(config)
     if config.spec.needs_schedule:
         rounds = [jax.jit(config.draw)(key, 1)]
-        if 0 in rounds[0].num_routes:  # Silent steps are compiled separately.
+        # If a round may use no route, silent steps are compiled separately, so one is traced too.
+        if 0 in rounds[0].num_routes:
             rounds.append(rounds[0].replace(num_routes=range(1)))
     else:
         rounds = [silent_round(config.training.workers, 1)]
@@ -299,6 +308,7 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
                 f"{what}: update must return (updates, state) with the structure and the shapes that "
                 f"it got, and the same dtypes in the state"
             )
+    # A faulty count of traffic fails here, before training.
     stacked = jax.tree.map(lambda leaf: np.asarray(leaf)[None], rounds[0])
     config.spec.count(stacked, params, **config.protocol_options)
     if config.exchanges_apart:

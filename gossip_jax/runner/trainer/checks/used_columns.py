@@ -42,6 +42,6 @@ def _read_by(trace: Trace, batch: PyTree, num_later: int = 0) -> set[KeyPath]:
     `num_later` is the number of leaves that follow the batch in the trace's arguments.
     """
     paths = [path for path, _ in jax.tree.leaves_with_path(batch)]
-    _, is_read = trace.part(True)
+    _, is_read = trace.part(True)  # for each leaf of the arguments, whether any result needs it
     batch_and_later = is_read[-len(paths) - num_later :]
     return {path for path, is_used in zip(paths, batch_and_later, strict=False) if is_used}

@@ -33,6 +33,7 @@ def _compile(setup: RunSpec, order: Order, jax_options: dict[str, Any]) -> None:
     """Compiles the small programs by calling them.
 
     It calls no schedule or source of a user, which may expect to run in the caller's thread.
+    `jax_options` are the values of `jax.config` in that thread.
     """
     if jax.config.values != jax_options:  # the caller has set an option for its thread alone
         return
@@ -46,4 +47,4 @@ def _compile(setup: RunSpec, order: Order, jax_options: dict[str, Any]) -> None:
         if not isinstance(examples, data.LazyExamples):
             batches = scoring.batches_of(program.learner(program.frozen), examples)
             for batch in (batches[0], batches[-1]):
-                program.scorer.activation_bytes(batch)
+                program.scorer.activation_bytes(batch)  # this compiles the score for the batch's size

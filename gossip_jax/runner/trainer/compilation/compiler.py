@@ -3,7 +3,8 @@
 Measured times play no part, so a resumed run chooses the same.
 
 A *block* holds the inputs of consecutive steps, which go to the devices together. If the training set
-is *resident*, it stays on the devices. A *fused* program computes both the gradient and the update.
+is *resident*, it stays on the devices. A *fused* program computes both the gradient and the update. A
+*light* step is so short that launching it takes much of its time, and a *large* one takes far longer.
 """
 
 from collections.abc import Callable, Hashable
@@ -49,7 +50,10 @@ class LaunchPlan(NamedTuple):
 
 
 def stays_on_devices(settings: SharedSettings) -> bool:
-    """Returns whether the step loop and the data stay on the devices."""
+    """Returns whether `--steps-per-launch` asks to keep the step loop and the data on the devices.
+
+    Its value "auto" does so on accelerators. `choose` may still decide otherwise.
+    """
     wanted = settings.steps_per_launch
     return not axis.is_on_cpu() if wanted == "auto" else wanted > 1
 
@@ -62,9 +66,10 @@ def choose(
     placement = program.cohorts.placement
     updates = list(program.step.update_variants(rounds, is_group))
     can_fuse = program.can_fuse
-    # Only the host can skip a step on behalf of all workers of a device.
+    # `--balance` rules out a compiled loop: only the host can skip a step for all workers of a device.
     can_loop = can_fuse and not settings.balance
     has_several_replicas = placement.workers_per_device > 1 and not program.step.holds_one_model
+    # The plain plan has short blocks. It is used if long blocks are not wanted, or do not fit.
     if workload.is_light and can_loop:
         plain = LaunchPlan(
             compiled.Looped, _SHORT, _SHORT.max_steps if wanted_steps == "auto" else wanted_steps
@@ -72,6 +77,7 @@ def choose(
     elif program.step.usage.calls:  # the optimizer needs the batch
         plain = LaunchPlan(compiled.Single, _SHORT)
     elif not axis.is_on_cpu():
+        # The update's only variant is "exchange" if no step is compiled as a silent one.
         suits_one_program = updates == ["exchange"] and settings.accumulate == 1 and not is_group
         plain = LaunchPlan(
             compiled.Single if can_fuse and suits_one_program else compiled.Split, _SHORT
@@ -81,7 +87,8 @@ def choose(
     else:
         plain = LaunchPlan(cpu.InPlace, _SHORT)
 
-    # Several processes would time their launches differently.
+    # By default, large steps and several processes get no long blocks. A long launch is cut short by
+    # the clock, and several processes would cut theirs differently.
     is_declined = wanted_steps == "auto" and (
         workload.is_large or program.placement.has_several_processes
     )
@@ -94,7 +101,7 @@ def choose(
     length = None if wanted_steps == "auto" else wanted_steps
     max_bytes = max(_LONG_BYTES // placement.workers_per_device, _SHORT.max_bytes)
     blocks = BlockLayout(max_steps=max(_LONG_STEPS, length or 0), max_bytes=max_bytes)
-    if program.placement.has_several_processes:  # they would not all fall back together
+    if program.placement.has_several_processes:  # no fallback, since not all might take it together
         return [LaunchPlan(compiled.Looped, blocks, length)]
     host_data_plan = LaunchPlan(compiled.Looped, blocks, length, has_fallback=True)
     resident_plan = host_data_plan._replace(blocks=blocks._replace(is_resident=True))
@@ -158,6 +165,7 @@ class Compiler:
         state, tally, inputs = arguments
         key = (launch.implementation, signature([tally, inputs]))
         steps = program.steps.get(key)
+        # Cached steps are checked again on the first call if the budget includes evaluations.
         must_reserve = steps is None or (self._is_first and self._budget.evaluates)
         try:
             if steps is None:
@@ -187,7 +195,7 @@ class Compiler:
     def _require_match(self, steps: Compiled) -> None:
         """Compares the program that holds the collectives with those of the other processes."""
         stepping = self._program.stepping
-        names = steps.programs.keys() & {"step", "steps", "exchange"}  # the others send nothing
+        names = steps.programs.keys() & {"step", "steps", "exchange"}  # other programs send nothing
         if names and stepping.has_several_processes:
             is_fused = isinstance(steps, compiled.Fused)
             platform = stepping.devices[0].platform

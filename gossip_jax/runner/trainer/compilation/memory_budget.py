@@ -56,7 +56,8 @@ class MemoryBudget(NamedTuple):
         program = self.engine.program
         host = self.engine.host
         cohort = program.cohorts.placement
-        if cohort is not program.stepping:  # the steps take a copy of some rows of the state
+        if cohort is not program.stepping:
+            # The steps take a copy of a cohort's rows, so the state of all workers is held in addition.
             worker_bytes = capacity.num_bytes(state) // cohort.num_workers
             state_bytes_per_device = worker_bytes * program.stepping.workers_per_device
             needed = needed._replace(held=needed.held + state_bytes_per_device)
@@ -96,9 +97,10 @@ class MemoryBudget(NamedTuple):
         program = self.engine.program
         state = program.worker_state
         devices_per_worker = settings.devices_per_worker
-        # Each device scores a copy of a model, and the first worker's devices also hold the mean.
+        # Each device scores a copy of a model, and the first worker's devices also hold the mean. If
+        # devices share a memory, as CPUs do, that one mean is divided among them.
         copies = 1 + 1 / max(capacity.num_sharing(program.local) // devices_per_worker, 1)
-        if self.scores_initial:
+        if self.scores_initial:  # the model is initialised again, with a row for each worker
             copies += program.local.workers_per_device
         model_bytes = int(
             copies * capacity.num_bytes((state.params, state.model_state)) / devices_per_worker

@@ -103,7 +103,7 @@ class Batches:
                 indexed.require_32_bits(examples, used, f"the {name} set", indices)
 
     def read(self, worker: int, steps: np.ndarray) -> PyTree:
-        """Returns arrays [steps, B, ...], for ascending steps of one epoch.
+        """Returns arrays [steps, B, ...], for ascending steps of one epoch; a stream's without gaps.
 
         Raises:
           ValueError: the task's source or stream failed.
@@ -111,11 +111,11 @@ class Batches:
         if self.is_streamed and not self.settings.shuffle_intervals:
             return self._call_stream(worker, range(int(steps[0]), int(steps[-1]) + 1))
         passes, places = self.order.visits(worker, steps)
-        if self.shards is None:
+        if self.shards is None:  # a stream whose examples are shuffled within each epoch
             epoch = self._call_stream(worker, self.order.steps_of(self.order.epoch_of(steps[0])))
             return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[places], epoch)
         indices = self.shards[worker][places]
-        if not self.is_in_memory:  # A source finds the number of the pass in the index.
+        if not self.is_in_memory:  # A source reads example i of pass k at the index i + k * its length.
             indices = indices + passes * len(self.train)
         examples = data.read(data.take(self.train, indices.ravel()))
         return jax.tree.map(lambda leaf: leaf.reshape(*places.shape, *leaf.shape[1:]), examples)
@@ -160,7 +160,8 @@ class Batches:
     def _needs_whole_epochs(self, length: int) -> bool:
         """Returns whether the stream's batches depend on how the steps are divided into calls.
 
-        A stream may seed a generator with the first step of a call, or pad to its longest example.
+        A stream may seed a generator with the first step of a call, or pad to its longest example. So
+        this reads `length` steps in one call, and compares the first and the last with separate calls.
         """
         if self.settings.shuffle_intervals:
             return True
@@ -192,7 +193,10 @@ class Batches:
 
 
 def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> np.ndarray:
-    """Returns the shards with which a run continues the order of another number of workers."""
+    """Returns the shards with which a run continues the order of another number of workers.
+
+    `workers` is that earlier number, and `cursor` says how far those workers had read.
+    """
     assert config.training.origin is not None
     origin = dataclasses.replace(config.training.origin, cursor=cursor)
     earlier_config = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)

@@ -1,7 +1,8 @@
 """The order in which each worker reads the examples of its shard.
 
 A *pass* is one traversal of a shard, and a *place* is an index into a shard. B is the size of one
-worker's batch. A `Cursor` says how far the parent of a branch had read.
+worker's batch. A `Cursor` says how far the parent of a branch had read. For a worker that cycles
+through its shard, a *position* is pass * shard size + place; for another, it is just the place.
 """
 
 import copy
@@ -52,7 +53,7 @@ class Order:
         self._read_before = math.ceil(self._cursor.examples / self._settings.workers)
         self._cycles = config.cursor is not None or not has_epochs(config)
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
-        # These cache each worker's latest epoch and latest pass, as its number and its places.
+        # These cache each worker's latest epoch as (number, positions), and pass as (number, places).
         self._epochs: dict[int, tuple[int, np.ndarray]] = {}
         self._passes: dict[int, tuple[int, np.ndarray]] = {}
 
@@ -84,7 +85,10 @@ class Order:
         return places
 
     def visits(self, worker: int, steps: np.ndarray) -> tuple[np.ndarray | int, np.ndarray]:
-        """Returns the number of the pass to which each of the `places` belongs, and the places."""
+        """Returns the number of the pass to which each of the `places` belongs, and the places.
+
+        Passes count from 0. For a stream, or if each epoch is a pass, there is one number for all.
+        """
         epoch = self.epoch_of(steps[0])
         if self._shuffles_epochs:
             self.shuffle([worker], epoch)
@@ -120,15 +124,15 @@ class Order:
             orders = permutations(self._key, Purpose.SHUFFLE, indices, length)
         for worker, order in zip(workers, orders, strict=True):
             if self._cycles:
-                places = self._cycled(worker, steps).ravel()[order]
+                positions = self._cycled(worker, steps).ravel()[order]
             else:
-                places = order[:num_examples]
-            self._epochs[worker] = epoch, places.reshape(len(steps), batch_size)
+                positions = order[:num_examples]
+            self._epochs[worker] = epoch, positions.reshape(len(steps), batch_size)
 
     def dealt(self, shards: np.ndarray, count: int) -> np.ndarray:
         """Returns `count` equal shards whose workers together continue this order from its cursor.
 
-        The examples that the present pass has read already come last.
+        The unread examples of the present pass come first, and those that it has read come last.
         """
         rows = []
         for worker, shard in enumerate(shards):
@@ -138,7 +142,7 @@ class Order:
         return interleaved[: len(interleaved) // count * count].reshape(-1, count).T
 
     def _cycled(self, worker: int, steps: range) -> np.ndarray:
-        """Returns int [steps, B] for a worker that cycles: each is pass * shard size + place."""
+        """Returns the positions, int [steps, B], of a worker that cycles. A stream's are its places."""
         batch_size = self._settings.local_batch
         start = (steps.start - 1) * batch_size
         num_examples = len(steps) * batch_size
@@ -165,11 +169,11 @@ class Order:
     def _pass(self, worker: int, number: int, length: int) -> np.ndarray:
         """Returns the order of a shard of that length in one of a worker's passes, counted from 0."""
         if not _is_cached(self._passes, worker, number):
-            if self._cursor.resized and number == 0:
+            if self._cursor.resized and number == 0:  # `dealt` has ordered the shard already
                 order = np.arange(length)
             elif self._cursor.epoch is None:
                 order = seeding.generator(self._settings.seed, worker, number).permutation(length)
-            else:
+            else:  # the permutation that `shuffle` gives the first run's epoch `number + 1`
                 epoch_steps, _ = self._cursor.epoch
                 indices = np.array([(number * epoch_steps + 1, worker)])
                 (order,) = permutations(self._key, Purpose.SHUFFLE, indices, length)

@@ -42,7 +42,10 @@ def as_first_run(config: Resolved) -> Resolved:
 
 
 def validation_set(config: Resolved, dataset: Dataset) -> PyTree:
-    """Returns the examples that a run validates on, without sharding the others. Raises ValueError."""
+    """Returns the examples that a run validates on, without sharding the others. Raises ValueError.
+
+    If the dataset has no validation set and none can be held out, they are the test set.
+    """
     if dataset.validation is not None:
         return dataset.validation
     if isinstance(dataset.train, Stream) or missing_validation(dataset):
@@ -138,7 +141,11 @@ def missing_validation(dataset: Dataset) -> str | None:
 
 
 def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, PyTree]:
-    """Returns the indices of the training examples in random order, and the validation examples."""
+    """Returns the indices of the training examples in random order, and the validation examples.
+
+    Those are None if nothing is held out because of `missing_validation`. The setting `holds_out_tenth`
+    keeps the split of earlier releases, which may hold out more examples than are scored.
+    """
     settings = config.data
     indices = np.arange(data.number_of(dataset.train))
     if dataset.validation is not None:

@@ -61,7 +61,8 @@ class Exchange(NamedTuple):
 
     def added_to(self, steps: Memory, overlaps: bool) -> Memory:
         """Returns what a device needs for the steps and the exchanges together."""
-        # The last exchange works on a copy, after the steps.
+        # With overlap, the last exchange works on a copy. It runs after the steps, so that copy and
+        # their temporary memory are not needed at once.
         final_copy_bytes = self.held if overlaps else 0
         return Memory(steps.held + self.held, max(steps.temporary, final_copy_bytes) + self.running)
 
@@ -154,6 +155,9 @@ def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UN
 def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
     """Returns how many devices share a memory, the other bytes that it must hold, and its size.
 
+    CPUs share the host's memory, which also holds `Host.needed`. An accelerator has a memory to itself,
+    whose size is given without the process's other arrays.
+
     Raises:
       ValueError: the devices are accelerators, and the host's memory is too small.
     """
@@ -216,6 +220,7 @@ def require_steps_fit(
         return
     settings = config.training
     # Micro-batches shrink the activations, but not the gradients, their sum or an exchange's buffers.
+    # Each of those three counts as a copy of the parameters. `activations` are those of a whole batch.
     fixed = 3 * sharing_devices * num_bytes(state.params) / _num_devices(placement)
     activations = max(temporary - fixed, 0) * settings.accumulate
     examples = settings.local_batch // settings.devices_per_worker
@@ -275,6 +280,7 @@ def on_device(tree: PyTree) -> int:
 
 
 def _num_devices(placement: gj.Placement) -> int:
+    """Counts all devices. `Placement.devices` lists only the first device of a sharded worker."""
     return len(placement.devices) if placement.mesh is None else placement.mesh.size
 
 
@@ -291,7 +297,10 @@ def num_sharing(placement: gj.Placement) -> int:
 
 
 def memory_of(placement: gj.Placement) -> tuple[int, float]:
-    """Returns how many of this process's devices share a memory, and its size in bytes."""
+    """Returns how many of this process's devices share a memory, and the bytes of it that may be used.
+
+    Those are infinite if an accelerator reports no limit.
+    """
     local = _local_devices(placement)
     if local[0].platform == "cpu":
         return num_sharing(placement), memory.host_limit()
@@ -310,7 +319,10 @@ def _statistic(device: Any, name: str) -> int:
 
 
 def in_use(placement: gj.Placement, frozen: PyTree) -> int:
-    """Returns the most bytes that other arrays take on a device, before a run has made its state."""
+    """Returns the most bytes that arrays other than `frozen` take on one of this process's devices.
+
+    Call it before a run has made its state.
+    """
     bytes_in_use = max(_statistic(device, "bytes_in_use") for device in _local_devices(placement))
     placed = [leaf for leaf in jax.tree.leaves(frozen) if isinstance(leaf, jax.Array)]
     return max(bytes_in_use - on_device(placed), 0)

@@ -125,7 +125,8 @@ def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool
         shape = leaf.shape
         if is_stacked:
             shape = len(leaf) * target.num_workers // source.num_workers, *shape[1:]
-            spec = PartitionSpec(target.mesh_axis, *spec[1:])  # JAX may drop an axis of one device
+            # The mesh axis is named again, since JAX may drop it from a spec if it has only one device.
+            spec = PartitionSpec(target.mesh_axis, *spec[1:])
             if not leaf.size:  # JAX replicates empty results
                 return target.scatter(np.empty(shape, leaf.dtype))
         shards = [shard.data for shard in leaf.addressable_shards]
@@ -197,7 +198,8 @@ def placement_for_exchanges(placement: gj.Placement, processes: ProcessGroup) ->
     """Returns where exchanges can run during the steps: on the fewest CPU devices of each process.
 
     An accelerator runs its programs in order, and so do several CPU devices, so an exchange on the
-    devices of the steps would not overlap with them.
+    devices of the steps would not overlap with them. The result is `placement` itself if there is only
+    one process, or if a process has too few CPU devices.
     """
     if processes.size == 1:
         return placement
@@ -216,7 +218,7 @@ def placement_for_exchanges(placement: gj.Placement, processes: ProcessGroup) ->
 def move(tree: PyTree, source: gj.Placement, target: gj.Placement, copies: bool = False) -> PyTree:
     """Moves this process's rows to other devices through the host.
 
-    The old arrays are deleted, unless `copies` is true.
+    The old arrays are deleted, unless `copies` is true. If `source is target`, they are returned.
     """
     if source is target:
         return tree
@@ -289,13 +291,15 @@ class ShardedPlacement(gj.Placement):
 
     def local_view(self, tree: Any) -> Any:
         """Returns results of `shard` on the devices of this process's first worker, without a copy."""
-        row = next(row for row in self.mesh.devices if row[0].process_index == jax.process_index())
-        mesh = Mesh(row, (FSDP_AXIS,), axis_types=(AxisType.Auto,))
+        worker_devices = next(
+            devices for devices in self.mesh.devices if devices[0].process_index == jax.process_index()
+        )
+        mesh = Mesh(worker_devices, (FSDP_AXIS,), axis_types=(AxisType.Auto,))
 
         def view(leaf: Array) -> Array:
             shards = {shard.device: shard.data for shard in leaf.addressable_shards}
             sharding = NamedSharding(mesh, self._spec(leaf.shape))
-            local_shards = [shards[device] for device in row]
+            local_shards = [shards[device] for device in worker_devices]
             return jax.make_array_from_single_device_arrays(leaf.shape, sharding, local_shards)
 
         return jax.tree.map(view, tree)
@@ -316,6 +320,7 @@ def place_sharded(
     """Gives each worker devices of one process; raises ValueError if there are too few."""
     counts = processes.worker_counts(num_workers)
     devices = []
+    # `process` is an ID. Without a coordinator, `hosts` is empty, and the only process is 0.
     for process, local, count in zip(
         processes.hosts or [0], devices_by_rank(processes), counts, strict=True
     ):
