@@ -78,8 +78,9 @@ class Changes(NamedTuple):
     def __str__(self) -> str:
         clauses = []
         if self.changed:
+            first, *others = self.changed
             # Part names with these endings are plural nouns, such as "frozen parameters".
-            is_plural = len(self.changed) > 1 or self.changed[0].endswith(("ers", "rds", "lts"))
+            is_plural = bool(others) or first.endswith(("ers", "rds", "lts"))
             verb = "have" if is_plural else "has"
             clauses.append(f"{_listed(self.changed)} {verb} changed")
         names_by_reason: dict[str, list[str]] = {}

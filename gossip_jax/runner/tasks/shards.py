@@ -154,7 +154,7 @@ def _dirichlet_order(
     """
     remaining = [list(np.flatnonzero(class_index == number)) for number in range(num_classes)]
     shard_size = len(class_index) // num_workers
-    example_order: list[int] = []
+    example_order: list[int | np.integer] = []
     for _ in range(num_workers):
         drawn_proportions = random.dirichlet(np.full(num_classes, alpha))
         num_needed = shard_size

@@ -52,12 +52,13 @@ def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
 
 def _operations(equation: JaxprEqn) -> int:
     """Estimates the operations of an equation: the size of its results, times the length of any sum."""
-    num_entries = sum(math.prod(getattr(result.aval, "shape", ())) for result in equation.outvars)
+    shapes: list[tuple[int, ...]] = [getattr(result.aval, "shape", ()) for result in equation.outvars]
+    num_entries = sum(math.prod(shape) for shape in shapes)
     if equation.primitive.name == "dot_general":
         (_, summed_axes), _ = equation.params["dimension_numbers"]
     elif equation.primitive.name == "conv_general_dilated":
         summed_axes = equation.params["dimension_numbers"].rhs_spec[1:]  # all but the output features
     else:
         return num_entries
-    right_shape = list(getattr(equation.invars[1].aval, "shape", ()))
+    right_shape: list[int] = list(getattr(equation.invars[1].aval, "shape", ()))
     return num_entries * math.prod(right_shape[axis] for axis in summed_axes)
