@@ -62,6 +62,7 @@ def pinned(key: Key[Array, ""]) -> Key[Array, ""]:
 
 def derive(key: Key[Array, ""], purpose: Purpose, *indices: ArrayLike) -> Key[Array, ""]:
     """Folds a purpose into a key, and then each index (such as an epoch, a step or a worker)."""
+    # `as_constant` changes no value. It lets a function under `jax.shard_map` close over the key.
     key = jax.random.fold_in(as_constant(key), int(purpose))
     for index in indices:
         key = jax.random.fold_in(key, index)
@@ -69,6 +70,6 @@ def derive(key: Key[Array, ""], purpose: Purpose, *indices: ArrayLike) -> Key[Ar
 
 
 def for_compression(step: ArrayLike, key: Key[Array, ""] | None = None) -> Key[Array, ""]:
-    """The key with which all workers compress a step's messages, from `key` or else `run_key(0)`."""
+    """The key with which all workers compress a step's messages. `key` defaults to `run_key(0)`."""
     with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
         return derive(run_key(0) if key is None else key, Purpose.COMPRESSION, step)

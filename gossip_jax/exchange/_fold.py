@@ -2,8 +2,9 @@
 
 A *part* is a set of leaves that are sent together. To *fold in* a received leaf is to combine it with
 that leaf's accumulator, its *total*. A *coded* leaf is sent in `wire_bits` bits per entry.
-A *route* is a permutation of the workers. `round.num_routes` is a static range: the numbers of routes
-that may be in use, which include 0 if the round may be silent.
+A *route* is a permutation of the workers, and a worker's *source* on it is the worker that sends to it.
+`round.num_routes` is a static range: the numbers of routes that may be in use, which include 0 if the
+round may be silent.
 
 A plan says which arrays travel together, which are coded, and in what order. It is a static value, and
 depends only on the arrays' types, on what is known of the round at compile time, and on the platform.
@@ -51,7 +52,11 @@ _calls = contextvars.ContextVar[list[tuple[Round, object]] | None]("calls", defa
 
 
 def exchanges_once(step: Callable[[], object], round: Round) -> bool:
-    """Traces a step. Returns whether it sends once, over this very round and in no conditional."""
+    """Returns whether a step sends exactly once, over this very round and in no conditional.
+
+    The exchanges of such a step can be counted from its rounds, even if its protocol does not state its
+    traffic. Call this function while JAX traces, since it runs `step`.
+    """
     calls: list[tuple[Round, object]] = []
     with _calls.set(calls):
         step()
@@ -66,6 +71,7 @@ def exchanges_once(step: Callable[[], object], round: Round) -> bool:
 
 
 def _leaf_ids(round: Round) -> list[int]:
+    """Identifies a round by its array objects, since the values of tracers cannot be compared."""
     return [id(leaf) for leaf in jax.tree.leaves(round)]
 
 
@@ -180,6 +186,7 @@ def plan_exchange(
     """
     crosses_devices = workers.devices is not None
     uses_all_routes = min(round.num_routes) == round.graph.num_routes
+    # Over gloo each message is costly, so parts are large. 0 selects the default lower bound.
     part_bytes = _buckets.part_bytes(leaves, _buckets.MAX_BYTES if uses_gloo() else 0)
     # Unless all routes are in use, transfers are in conditionals. Several parts are then safe only if
     # those run in order.
@@ -211,12 +218,15 @@ def plan_exchange(
             return None
         if is_coded(leaf):
             return _buckets.kind_of(total) if transfer_is_copy else None
+        # Of the other totals only small ones are joined, and only if the routes in use may vary.
         return None if uses_all_routes else _buckets.kind_of(total, _buckets.MIN_BYTES)
 
     def plan_part(indices: list[int]) -> Part:
         sent = [leaves[i] for i in indices]
         lengths = [_lattice.padded_size(leaf) if is_coded(leaf) else leaf.size for leaf in sent]
         messages = Buckets.vectors(sent, [kind_of_message(leaf) for leaf in sent], lengths)
+        # The totals of a message's leaves are joined as those leaves are, if all have the same kind.
+        # Otherwise each of them stays a separate array.
         joined_totals = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
         coded = [i for i, bucket in enumerate(messages.indices) if is_coded(sent[bucket[0]])]
         return Part(indices, messages, joined_totals, coded)
@@ -232,6 +242,7 @@ def plan_exchange(
     else:  # a look-up within a device stays in a loop: fused with the update, it would copy parameters
         route_loop = "in_use"
     # A device is idle on a route if it holds a single worker, and that worker receives nothing there.
+    # `workers.replicas` is the name of the axis within a device, and is None for a single worker.
     has_idle_devices = not round.graph.receives.all() and not workers.replicas
     return ExchangePlan(
         parts=[plan_part(indices) for indices in indices_by_part],
@@ -303,7 +314,7 @@ class _Exchange:
         return totals
 
     def _prepare(self, part: Part, sent: list[Array]) -> Swap:
-        """Prepares a part's messages, once for any number of routes."""
+        """Prepares a part's messages once, and returns a function that sends them along any route."""
         messages = part.messages.join(sent)
         if self.coder and part.coded:
             return self.coder.prepare(messages, part.coded)
@@ -311,7 +322,7 @@ class _Exchange:
 
     def _fold(self, part: Part, swap: Swap, joined: list[Array], route: ArrayLike) -> list[Array]:
         """Sends a part along a route, and combines what arrives with the part's joined totals."""
-        read = swap(route)
+        read = swap(route)  # this sends at once, and `read()` returns what has arrived
         weight_or_route = route if self.weight_on is None else self.weight_on(route)
 
         def combined(joined: list[Array]) -> list[Array]:

@@ -1,7 +1,7 @@
 """Weighted sums over a round's contacts: chooses how the edges of a round are computed.
 
-An *edge* is one worker's link to its source on a route, and a *contact* is an edge that communicates in
-the round. Each contact adds one *term* to its receiver's accumulator, the *total*.
+An *edge* links a worker to its *source*, the worker that sends to it on a route. A *contact* is an edge
+that communicates in the round. Each contact adds one *term* to its receiver's accumulator, the *total*.
 
 | edges | computed by |
 | --- | --- |
@@ -59,6 +59,7 @@ class WeightedSum:
         local_method = self._method_within_device(tree, totals, round, workers)
         if local_method is None:
             return self._by_routes(totals, tree, round, functools.partial(contacts.is_contact, round))
+        # First come the edges within this device. Its workers compute them together, from one round.
         round = for_all_workers(round, self.axis_name)
         add_local = functools.partial(local_method, tree=varying(tree, self.axis_name), round=round)
         totals = varying(totals, self.axis_name)
@@ -69,6 +70,7 @@ class WeightedSum:
         if workers.num_devices == 1:
             return totals
 
+        # The edges that remain cross devices, and go by routes.
         def is_remote(edge: Edges) -> Array:
             return contacts.is_contact(round, edge) & _crosses_devices(edge, workers)
 
@@ -84,12 +86,14 @@ class WeightedSum:
         leaves = jax.tree.leaves((tree, totals))
         if workers.num_replicas == 1 or not leaves or self.wire_bits is not None:
             return None
+        # A worker's arrays may be sharded, as with FSDP: by the mesh, or by an axis in their types.
         is_sharded = bool(inner_axes()) or any(any(spec_of(leaf)) for leaf in leaves)
         if is_sharded or axes_of_runs(round, self.axis_name):  # other runs may use other routes
             return None
         if workers.num_devices == 1 and _product.is_dense(round):
             return self._by_product
-        # Either the graph has no edges, or the round names whole routes, on which most workers receive.
+        # A loop over the contacts saves work only if few workers receive on a route. It is not used for
+        # a graph without edges, or for a route round (no `peer`) in which most workers receive.
         if not round.graph.receives.any() or (round.peer is None and round.graph.has_full_routes):
             return None
         return self._by_contacts
@@ -173,8 +177,8 @@ def _crosses_devices(edges: Edges, workers: Axis) -> Array:
 def _between_devices(round: Round, workers: Axis) -> Round:
     """Returns a round of only those routes that have to carry a message between devices.
 
-    If `round` is given by routes, not by peers, a route runs even if its workers are inactive. That is
-    how `traffic` counts it.
+    In a route round, which has no `peer`, a route that crosses devices is included even if its workers
+    are inactive. That agrees with how `schedules.traffic` counts it.
     """
     graph = round.graph
     if round.peer is None:

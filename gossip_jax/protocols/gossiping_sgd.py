@@ -69,7 +69,8 @@ def gossiping_sgd(
 
 
 def _pull_weights(round: Round) -> tuple[Round, EdgeWeights]:
-    """Gives the replica that a worker pulls the weight ½."""
+    """Returns the round unchanged, and weights that are ½ for a pulled replica and otherwise 0."""
+    # A route round names no peers: a worker would pull from its source on every route in use.
     if round.peer is None and max(round.num_routes) > 1:
         raise ValueError(
             f"gossiping_sgd: with 'pull' a worker fetches from one peer in a round, and rounds of "
@@ -80,9 +81,10 @@ def _pull_weights(round: Round) -> tuple[Round, EdgeWeights]:
 
 
 def _push_weights(round: Round) -> tuple[Round, EdgeWeights]:
-    """Gives each pushed replica the weight 1 / (1 + n), where n workers push to its receiver."""
+    """Returns the round unchanged, and weights that are 1 / (1 + n) if n workers push to a receiver."""
 
     def weight_of_edges(edges: Edges) -> Array:
+        # `edges` may be only some of the edges, so the senders are counted over the whole round.
         candidates = contacts.candidates(round)
         is_sent = contacts.is_pushed(round, candidates)
         num_senders = contacts.degrees(candidates.receiver, is_sent, round.num_workers)

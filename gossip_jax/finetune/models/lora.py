@@ -83,7 +83,7 @@ class Lora:
         adapters = {}
         for (*module, name), weight in weights.flat_shapes(architecture).items():
             if name == "weight" and module[-1] in self.targets:
-                layers, fan_out, fan_in = weight.shape
+                layers, fan_out, fan_in = weight.shape  # the weights of all layers are stacked
                 target_key = jax.random.fold_in(key, LORA_TARGETS.index(module[-1]))
                 unit = jax.random.uniform(target_key, (layers, self.rank, fan_in), jnp.float32, -1, 1)
                 adapters[*module, "lora_A"] = unit / math.sqrt(fan_in)
@@ -110,9 +110,10 @@ def configured(config: FinetuneConfig, architecture: Architecture) -> Lora | Non
 
 
 def pinned(config: FinetuneConfig) -> FinetuneConfig:
-    """Returns the settings with the path, checksum, rank, alpha and targets of their `adapter`, if any.
+    """Fills in the settings from the saved adapter that `config.adapter` names, if it names one.
 
-    A run stores these, so that it can tell when it resumes whether the adapter has changed.
+    The result has the adapter's absolute path, checksum, rank, alpha and targets. A run stores these,
+    so that a resumed run can tell whether the adapter has changed.
 
     Raises:
       ValueError: a setting is neither the default nor the adapter's, or the adapter's weights do not
@@ -166,29 +167,33 @@ class Adapter:
 
     def __init__(self, name: str):
         folder = hub.fetch(name, None, [hub.ADAPTER_CONFIG, ADAPTER_WEIGHTS])
-        path = folder / hub.ADAPTER_CONFIG
+        config_file = folder / hub.ADAPTER_CONFIG
         self.file = folder / ADAPTER_WEIGHTS
-        for needed in (path, self.file):
+        for needed in (config_file, self.file):
             if not needed.is_file():
                 raise ValueError(f"{flag('adapter', name)} has no {needed.name}")
-        config = hub.read_json(path)
+        config = hub.read_json(config_file)
         unsupported = _unsupported_field(config)
         if unsupported:
             raise ValueError(
-                f"{path}: {unsupported} {json.dumps(config.get(unsupported))} is not supported; merge "
-                f"the adapter into its model with PEFT, and fine-tune that"
+                f"{config_file}: {unsupported} {json.dumps(config.get(unsupported))} is not supported; "
+                f"merge the adapter into its model with PEFT, and fine-tune that"
             )
+        # PEFT's default is 8 for both.
         rank = config.get("r", 8)
         alpha = config.get("lora_alpha", 8)
         are_numbers = type(rank) is int and type(alpha) in (int, float)
         if not (are_numbers and rank > 0 and 0 < alpha < math.inf):
-            raise ValueError(f"{path}: r and lora_alpha must be positive; got {rank!r} and {alpha!r}")
+            raise ValueError(
+                f"{config_file}: r and lora_alpha must be positive; got {rank!r} and {alpha!r}"
+            )
         self.rank: int = rank
+        # Rank-stabilised LoRA scales by alpha / √rank, which equals (alpha · √rank) / rank.
         self.alpha: float = alpha * math.sqrt(rank) if config.get("use_rslora") else float(alpha)
         self._tensors = weights.header(self.file)
         # The targets come from the tensors' names, since target_modules may be a regular expression.
-        parts = {part for tensor in self._tensors for part in tensor.split(".")}
-        self.targets = tuple(target for target in LORA_TARGETS if target in parts)
+        name_parts = {part for tensor in self._tensors for part in tensor.split(".")}
+        self.targets = tuple(target for target in LORA_TARGETS if target in name_parts)
         if not self.targets:
             raise ValueError(f"{self.file} adapts none of {', '.join(LORA_TARGETS)}")
 
@@ -199,6 +204,7 @@ class Adapter:
         loaded = {}
         unused = set(self._tensors)
         for path, leaf in flat.items():
+            # A leaf stacks all transformer layers, but the file has a tensor for each.
             names = [tensor_name(name) for name in weights.names_of(path, leaf.shape)]
             for name in names:
                 weights.require(self._tensors, name, leaf.shape[1:], problem)
@@ -222,6 +228,7 @@ def _unsupported_field(config: dict[str, Any]) -> str | None:
 
 
 def _targets(config: FinetuneConfig) -> tuple[str, ...]:
+    """Parses `lora_targets` into distinct names, in their order. "all-linear" stands for all."""
     names = tuple(dict.fromkeys(config.lora_targets.replace(",", " ").split()))
     return LORA_TARGETS if names == ("all-linear",) else names
 

@@ -36,7 +36,7 @@ class RunGroup:
     """Runs that train in one program. A single run is a group of one.
 
     Attributes:
-      engine: what the runs share.
+      engine: what the runs share. Its program, which is the first run's, takes the steps of all.
       members: the runs. Lists of their states, rounds or journals are in this order.
     """
 
@@ -85,6 +85,8 @@ def _shared_traits(setup: RunSpec) -> dict[str, Hashable]:
         "data": (config.data_key, signature(engine.batch), data.number_of(setup.validation)),
         "workers": engine.workers,
         "length": engine.updates_per_epoch,
+        # A step gets the run's key as an argument, so a compiled-in seed does not separate runs.
+        # `usage.code` is a cache key that may be unique to each run, so it is left out.
         "program": (config.with_seed(0).compiled(), engine.program.step.usage._replace(code=())),
         "form of rounds": drawn_rounds.signature_of_rounds(setup),
         # The statistics of all runs are averaged after the same steps.
@@ -95,17 +97,18 @@ def _shared_traits(setup: RunSpec) -> dict[str, Hashable]:
 def kind_of(setup: RunSpec) -> Hashable | None:
     """Returns a key that is equal for runs that can train together, or None if the run cannot."""
     config = setup.config
-    # These give each run its own launches, or change the graph of one run.
+    # Exchanges outside the steps, as with --overlap, need separate launches for each run. And these
+    # policies for NaN may change the graph of one run alone.
     if config.exchanges_apart or config.faults.on_nan in ("isolate", "restart"):
         return None
     return tuple(_shared_traits(setup).values())
 
 
 def default_size(setup: RunSpec) -> int:
-    """Returns how many runs like this one it takes to fill a device.
+    """Returns how many runs like this one form a group by default: as many as are worth batching.
 
-    Code on the host may keep a state from call to call, so runs with a stream, a source or a controller
-    of the user's train alone.
+    A user's stream, source or controller runs on the host, and may keep a state from call to call. So a
+    run that has one of them trains alone.
     """
     engine = setup.engine
     if not engine.is_in_memory or setup.config.communication.controller is not None:
@@ -140,6 +143,7 @@ def _stack(states: list[WorkerState]) -> WorkerState:
 
 
 def _of_run(stacked: PyTree, run: Array | int) -> PyTree:
+    """Selects one run from arrays [W, S, ...], which gives [W, ...]."""
     return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), stacked)
 
 

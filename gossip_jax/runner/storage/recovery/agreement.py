@@ -22,7 +22,8 @@ from gossip_jax.runner.util.interrupts import Stopped
 _TOLERANCE = 1e-5  # relative to an array's norm; a dtype's epsilon replaces it if that is larger
 _PROJECTIONS = 8
 _BLOCK = 2**14  # the number of values that are projected at a time
-_EXTREME = 1e30  # attention masks hold such values, which would hide all others
+# Attention masks hold values this large, which would dominate a sketch. So a sketch reads them as -1.
+_EXTREME = 1e30
 _MISSING = ("missing", 0)  # the summary of an array that a process lacks
 
 Leaf = ArrayLike | jax.ShapeDtypeStruct
@@ -37,12 +38,13 @@ class RefusedError(Stopped, ValueError):
 def refuse(processes: ProcessGroup, message: str, culprits: Collection[int]) -> NoReturn:
     """Raises ValueError in all processes, or only in the `culprits` that are joining a live run.
 
-    The `culprits` are process IDs. In the second case, the other processes wait until the coordinator
-    restarts them without the culprits.
+    The `culprits` are the IDs of the processes that differ. If none of them is joining, all processes
+    raise `RefusedError`. Otherwise the others wait until the coordinator restarts them.
     """
     joining_culprits = set(culprits) & set(processes.newcomers)
     if not joining_culprits:
         raise RefusedError(message)
+    # The joining culprits skip this loop, so its barrier blocks the others until they are restarted.
     while processes.ids[processes.rank] not in joining_culprits:
         processes.barrier("the refusal of a process")
     raise ValueError(message)
@@ -101,6 +103,7 @@ def require_same_arrays(processes: ProcessGroup, trees: Mapping[str, object]) ->
         for name, reference_sketch, sketch in zip(unequal, reference_sketches, sketches, strict=True):
             tolerance, reference_projections = reference_sketch
             _, projections = sketch
+            # The root mean square of the projections' differences estimates the Euclidean distance.
             distance = np.sqrt(np.mean(np.subtract(reference_projections, projections) ** 2))
             if distance > tolerance:
                 text = f"{name} has other values in process {process} than in {reference}"
@@ -116,7 +119,7 @@ def _summary(leaf: Leaf) -> tuple[str, int]:
 
 
 def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
-    """Returns the distance that rounding explains, and random projections, which preserve distances.
+    """Returns the largest distance that rounding explains, and random projections of the array.
 
     An array of integers or Booleans must match exactly, so it gets a distance of 0, and its checksum as
     the only projection.
@@ -133,7 +136,8 @@ def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
     for start in range(0, flat.size, _BLOCK):
         block = flat[start : start + _BLOCK].astype(np.float64)
         block[~(np.abs(block) < _EXTREME)] = -1.0  # the negation also selects NaN
-        # All blocks share the directions, so each block gets its own random factors.
+        # All blocks share the directions. Without random factors for each block, differences in two
+        # blocks could cancel, and blocks that have changed places would go unnoticed.
         projections += rng.standard_normal(_PROJECTIONS) * (directions[:, : block.size] @ block)
         squared_norm += float(block @ block)
     relative_tolerance = max(_TOLERANCE, float(jnp.finfo(flat.dtype).eps))

@@ -29,7 +29,7 @@ class _Dialect(NamedTuple):
     header: list[str]
     header_row: int  # from 1
     start: int  # the offset of the character after the header
-    has_known_column: bool
+    has_known_column: bool  # whether the header was recognised by a name in `known`
     fit: float  # the share of rows that have as many cells as the header
     is_padded: bool = False  # whether spaces around cells are to be dropped
 
@@ -46,7 +46,7 @@ def records(
     """Yields the place of each non-empty row, for messages, and the row as a dict of strings.
 
     Args:
-      pieces: the file's characters, with LF line endings.
+      pieces: the file's text in consecutive chunks, with LF line endings.
       name: the file's name, for messages.
       known: names of columns in lower case, by which the header is told from a title above it.
       strips: whether to drop the spaces around cells in a *padded* file, one in which a space follows
@@ -64,7 +64,8 @@ def records(
         return
     dialect = _sniff(head[:_SAMPLE_CHARACTERS], name, known, strips)
     csv.field_size_limit(json_lines.MAX_RECORD_CHARACTERS)
-    # The rows are copied to a file, since only all of them tell whether quotation marks quote cells.
+    # The rows are copied to a file so that they can be read twice: `_is_quoted` needs all of them
+    # before the first is parsed.
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as copy:
         copy.writelines(itertools.chain([head[dialect.start :]], pieces, [f"\n{_END}"]))
         copy.flush()
@@ -112,7 +113,8 @@ def _dialect(
         cells = [cell.strip() for cell in raw_cells]
         if any(cells):
             rows.append(_Row(number, cells, stream.tell()))
-    # Of equally common widths, that of a later row wins, since titles come first.
+    # Of equally common widths, `max` takes the one that was counted first. The rows are reversed so
+    # that a later row wins, since titles come first.
     widths = collections.Counter(len(row.cells) for row in reversed(rows))
     usual_width = max(widths, key=lambda width: widths[width], default=0)
 
@@ -148,6 +150,7 @@ def _dialect(
 def _has_padded_delimiters(text: str, delimiter: str) -> bool:
     """Whether the last line of a text has delimiters outside quotes, and a space follows each."""
     line = text.removesuffix("\n").rpartition("\n")[2]
+    # Delimiters within quotes, and those before empty cells at the end, do not count.
     line = re.sub('"[^"]*"', '""', line).rstrip(f" {delimiter}")
     return line.count(f"{delimiter} ") == line.count(delimiter) > 0
 
@@ -196,6 +199,7 @@ def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[str, object
                 place = f"{name}, row {row_number}"
                 if row and row[-1].endswith(f"\n{_END}"):
                     raise ValueError(f"{place} is damaged or incomplete: a quote is never closed")
+                # A row counts as empty if it holds only spaces and delimiters, of any dialect.
                 if row in (header, [_END]) or not "".join(row).strip(f" \n{_DELIMITERS}"):
                     continue
                 if len(row) != len(header):

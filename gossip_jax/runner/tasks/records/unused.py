@@ -13,12 +13,13 @@ from gossip_jax.runner.tasks.records import formats, turns
 
 # This finds two words, or four characters of a script such as Chinese, which has no spaces.
 _WORDS = re.compile(r"[^\W\d]\S? \w|[^\x00-\u2e7f]{4}")
+# This matches at least four words with a final punctuation mark, or any text with a full-width one.
 _SENTENCE = re.compile(r"(\S+ ){3}.*[.?!]|.*[。？！]")  # noqa: RUF001
-_PROSE_CHARACTERS = 60  # words of this length count as prose, even if they are no sentence
+_PROSE_CHARACTERS = 60  # a text of this length counts as prose, even if it is no sentence
 _PASSAGE_CHARACTERS = 300  # longer than any title, and than the wording of a prompt template
 _MAX_FIELDS = 100  # the most fields that are counted, since the keys of records may all differ
 
-_CHOICES = ("choices", "options")  # these count even if they are single words
+_CHOICES = ("choices", "options")  # fields that are counted even if they hold single words
 _PASSAGES = (*formats.PART_FIELDS, "passage", "passages", "paragraph", "contexts", "documents")
 _METADATA = re.compile(
     r"(.*[_ ])?(title|headline|name|authors?|category|categories|topic|subject|tags|keywords"
@@ -28,14 +29,14 @@ _METADATA = re.compile(
 
 @dataclasses.dataclass
 class Unused:
-    """The text in unused fields, as numbers of records by field. It holds only JSON values.
+    """Counts, for each unused field, the records in which it holds text. It holds only JSON values.
 
     Attributes:
-      words: the records in which the field holds words that the used fields do not. A field that is
-        named like a label counts only where `prose` or `certain` counts it too.
+      words: the records in which the field holds a text of several words that does not repeat the used
+        fields. A field that is named like a label counts only where `prose` or `certain` counts it too.
       prose: the records among `words` in which the words are a sentence, or are long.
-      certain: the records among `words` in which the field is too long for metadata, or is named as a
-        passage.
+      certain: the records among `words` in which the field is certainly a passage, because it is too
+        long for metadata or is named as one.
     """
 
     words: dict[str, int] = dataclasses.field(default_factory=dict)
@@ -70,11 +71,12 @@ class Unused:
         mostly_prose = {
             key: count for key, count in self.prose.items() if 2 * count > self.words.get(key, 0)
         }
+        # A field is missing from `words` if that had reached `_MAX_FIELDS` before the field appeared.
         return {key: self.words.get(key, count) for key, count in (mostly_prose | self.certain).items()}
 
 
 def is_prose(key: str, text: str) -> bool:
-    """Whether the text of a field or key is more than an identifier, a label or a title."""
+    """Whether `text`, from the field named `key`, is more than an identifier, a label or a title."""
     if not _WORDS.search(text):
         return False
     if _METADATA.fullmatch(key.lower()):

@@ -36,8 +36,9 @@ class CodeFiles(NamedTuple):
     root: Path
     files: tuple[Path, ...]
     digest: str
-    """The digest of their code without comments and layout, as TEXT-SYNTAX. Only SYNTAX is the same in
-    all versions of Python. TEXT serves for runs that stored no SYNTAX."""
+    """Two hashes of the files' code, joined by a hyphen. Both ignore comments and layout. The first is
+    of the text from `ast.unparse`, and is compared with older runs that stored no other. The second is
+    of the result of `syntax`, and only it is the same in all versions of Python."""
 
     @classmethod
     def of(cls, file: Path, root: Path) -> CodeFiles:
@@ -74,7 +75,14 @@ _noted_modules: dict[str, ModuleType] = {}  # the modules that `noting_imports` 
 
 @dataclasses.dataclass(frozen=True)
 class TaskReference:
-    """Where a user's task comes from: the settings `task`, `task_args`, `task_dir`, `task_object`."""
+    """Where a user's task comes from.
+
+    Attributes:
+      text: the reference, from the setting `task`.
+      arguments: NAME=VALUE for each argument of a function that builds the task, from `task_args`.
+      directory: where the reference is looked up, from `task_dir`. Default: the working directory.
+      given: a task that was passed as an object and needs no import, from `task_object`.
+    """
 
     text: str
     arguments: tuple[str, ...] = ()
@@ -99,6 +107,7 @@ class TaskReference:
         if location.endswith(".py"):
             path = _file_of(location, directory)
             return path.is_file() and CodeFiles.of(path, path.parent).digest != digest
+        # `find` imports the module, which records the digest that `digest_of` returns.
         with contextlib.suppress(ValueError):
             find(flag("task"), self.text, directory, Task)
             return digest_of(self.text, directory) != digest
@@ -140,7 +149,8 @@ def user_code(what: str) -> Iterator[None]:
 def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
     """Returns the object that a flag's value names. Raises like `TaskReference.load`.
 
-    If the name is unknown, the message suggests the module's instances of `kind`.
+    Messages begin with `setting`, the flag's name. If the name is unknown, the message suggests the
+    module's instances of `kind`. The result itself is not checked against `kind`.
     """
     location, _, name = reference.rpartition(":")
     if not location or not name.isidentifier():
@@ -247,6 +257,7 @@ def _with_local_modules(location: str, directory: Path) -> contextlib.AbstractCo
     """Returns a context in which a user's code can import the modules that lie beside it."""
     if location.endswith(".py"):
         path = _file_of(location, directory)
+        # The file is imported under a name of its own, so it need not hide a library of its name.
         return _modules_of(path.parent, but=path.stem)
     if location.startswith("gossip_jax."):
         # A built-in task imports nothing from the directory in which it happens to be started.
@@ -290,6 +301,7 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, C
 
 @contextlib.contextmanager
 def _importing(setting: str, location: str) -> Iterator[None]:
+    """Notes the modules that an import loads. Its errors and `sys.exit` become a UserCodeError."""
     try:
         with noting_imports(), user_code(f"{setting}: importing {location}"):
             yield
@@ -332,7 +344,7 @@ def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
     try:
         yield
     finally:
-        remove_shadowed()
+        remove_shadowed()  # these names now belong to the directory's modules
         sys.modules.update(hidden)
 
 
@@ -398,11 +410,15 @@ def is_library(filename: str) -> bool:
 
 
 def _imported_files(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:
-    """Yields the paths that a file's imports may mean. Absolute imports start at `root`."""
+    """Yields the paths that a file's imports may mean, whether or not they exist.
+
+    Absolute imports start at `root`. So `from a import b` yields a.py, a/__init__.py, a/b.py and
+    a/b/__init__.py in that folder.
+    """
     for node in ast.walk(tree):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
-        level = getattr(node, "level", 0)
+        level = getattr(node, "level", 0)  # the number of leading dots of a relative import
         module = getattr(node, "module", None) or ""
         for alias in node.names:
             path = file.parents[min(level, len(file.parents)) - 1] if level else root

@@ -26,7 +26,7 @@ from gossip_jax.runner.util import awake_clock
 
 
 class Observed(Wrapper):
-    """Records the seconds in which compiled steps wait as time spent on peers, not on computing."""
+    """Times compiled steps, and moves their waiting from "computing" to "peers" in the timesheet."""
 
     def __init__(self, inner: Compiled, timesheet: Timesheet):
         super().__init__(inner)
@@ -34,7 +34,7 @@ class Observed(Wrapper):
         self._timesheet = timesheet
         self._computed_before = timesheet.spent[COMPUTING]
         self._is_on_cpu = axis.is_on_cpu()
-        self._thread = ThreadPoolExecutor(1)
+        self._thread = ThreadPoolExecutor(1)  # a single thread runs `_begin` and `_end` in order
         self._began = (0.0, 0.0)  # the time and the CPU time at which the timed program began
         self._waited = 0.0
 
@@ -45,9 +45,11 @@ class Observed(Wrapper):
         if isinstance(compiled, Split):
             if not block.communicates[first_index]:
                 return compiled.take(carry, block, limit)
+            # The timing begins when the loss is ready, so it leaves out the gradient's program.
             with compiled.observed(lambda loss: self._thread.submit(self._begin, loss)):
                 new_carry = compiled.take(carry, block, limit)
         else:
+            # Every launch returns new `totals`, so they are ready when that launch has ended.
             self._thread.submit(self._begin, carry.tally.totals)
             new_carry = compiled.take(carry, block, limit)
         num_steps = new_carry.step - carry.step
@@ -59,7 +61,8 @@ class Observed(Wrapper):
     def close(self, carry: Carry) -> Carry:
         carry = super().close(carry)
         self._thread.shutdown()
-        # The devices may also have waited while the host was waiting for data.
+        # The devices may also have waited while the host was waiting for data. That time was never
+        # counted as computing, so the wait can exceed the seconds that there are to move.
         computing_seconds = self._timesheet.spent[COMPUTING] - self._computed_before
         self._timesheet.move_to_peers(COMPUTING, min(self._waited, computing_seconds))
         return carry
@@ -86,7 +89,8 @@ class Observed(Wrapper):
 
 def _clocks_after(result: Array) -> tuple[float, float]:
     """Waits for a result, and returns the time and the process's CPU time."""
-    # A later step may have taken over its buffer. And if a program has failed, the loop raises that.
+    # Waiting raises if the result was donated to a later step, which is harmless, or if its program
+    # has failed, which the training loop reports.
     with contextlib.suppress(RuntimeError, ValueError):
         jax.block_until_ready(result)
     return awake_clock.seconds(), time.process_time()

@@ -40,7 +40,7 @@ class Infinite(frozenset[str]):
 
 
 def infinities(state: WorkerState) -> WorkerState:
-    """Returns whether each array holds an infinity."""
+    """Returns whether each floating-point array holds an infinity, and None for any other array."""
     return jax.tree.map(lambda leaf: jnp.isinf(leaf).any() if _is_float(leaf) else None, state)
 
 
@@ -53,12 +53,20 @@ def is_healthy(state: WorkerState, infinite: Infinite) -> Array:
 def healthy_workers(
     local: gj.Placement, stacked: WorkerState, infinite: Infinite, jit: xla.Jits
 ) -> np.ndarray:
-    """Returns `is_healthy` for each of this process's workers."""
+    """Returns `is_healthy` for each of this process's workers.
+
+    Args:
+      local: the placement of these workers.
+      stacked: their state. An array has a row for each worker, or one that a device's workers share.
+      infinite: the arrays that may hold infinities.
+      jit: compiles a function, and caches the result.
+    """
     if not axis.is_on_cpu():
         healthy_rows = jax.device_get(on_own_mesh(jit(_healthy_rows))(stacked, infinite))
     else:  # NumPy reads the same memory, and compiles nothing
         floats = _float_leaves(stacked)
         healthy_rows = [_healthy_on_host(local.gather(leaf), name in infinite) for name, leaf in floats]
+    # `healthy_rows` has a vector for each array. A worker is healthy if its row of every array is.
     return np.all([layout.for_each_worker(rows, local.num_workers) for rows in healthy_rows], axis=0)
 
 
@@ -100,8 +108,8 @@ def _leaves(tree: PyTree) -> list[tuple[str, Array]]:
 def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Array]:
     """Returns each array by its path, as in "Dense_0/kernel".
 
-    `stacked` is a tree of flags. An array that it marks holds several layers, and is split on `axis`.
-    None marks no array.
+    `stacked` has a flag for each array, or is None if all are false. The flag says that the array is a
+    stack of layers, not of workers. Such an array is split on `axis`, into NAME/0, NAME/1 and so on.
     """
     leaves = jax.tree.leaves_with_path(tree)
     marks = jax.tree.leaves(stacked) or [False] * len(leaves)
@@ -117,7 +125,10 @@ def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Ar
 
 
 def gradient_norms(grads: PyTree, stacked: PyTree) -> dict[str, Array]:
-    """Returns the Euclidean norm of a gradient and of each of its layers, by their recorded names."""
+    """Returns the Euclidean norm of a gradient and of each of its layers, by their recorded names.
+
+    `stacked` marks the arrays that hold several layers, as in `layers_by_name`.
+    """
     squares = {
         f"gradient_norm/{name}": jnp.sum(jnp.abs(layer).astype(jnp.float32) ** 2)
         for name, layer in layers_by_name(grads, stacked).items()
@@ -155,7 +166,11 @@ def reported(opt_state: PyTree) -> dict[str, Array]:
 
 
 def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
-    """Returns [workers, 2]: the exchanges and bytes so far, by the method `sent` of stacked states."""
+    """Returns [workers, 2]: each worker's exchanges and bytes so far, as its protocol counts them.
+
+    `parts` is the result of `reporting(opt_state, "sent")` for a stacked state. The method `sent` is
+    called on each worker's row of each part, and the counts are summed over the parts.
+    """
     part_counts = []
     for part in parts:
         method = f"{type(part).__name__}.sent"
@@ -172,6 +187,9 @@ def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
 
 
 def _wide_row(row: int, leaf: Array) -> object:
-    """Returns a row. A counter becomes a Python number, so that its products cannot overflow."""
+    """Returns one worker's row of a stacked array, with a numeric scalar widened to a Python number.
+
+    `sent` may multiply a counter by the size of a message, which could overflow in int32.
+    """
     is_counter = leaf.ndim == 1 and jnp.issubdtype(leaf.dtype, jnp.number)
     return np.asarray(leaf)[row].item() if is_counter else leaf[row]
