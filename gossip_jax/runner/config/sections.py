@@ -128,6 +128,10 @@ class DataConfig:
     reader: tyro.conf.Suppress[int] = field(default=Reader.WHOLE.value, metadata=RESULT)
     """The `Reader` of a user's files. A resumed run uses its stored one, and so gets the same data."""
 
+    strict_scales: tyro.conf.Suppress[bool] = field(default=True, metadata=RESULT)
+    """Only a migration turns it off. If a user's dataset has integer inputs in one split and floats in
+    [0, 1] in another, the splits may then be on different scales."""
+
     text_bytes: int | None = field(default=None, metadata=RESULT)
     """Bytes of text to train on, sampled from the whole text. Default: all of a --text-file, and
     200,000 of a built-in text."""

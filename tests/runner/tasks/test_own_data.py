@@ -14,7 +14,7 @@ from PIL import Image
 
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.stored import to_stored
-from gossip_jax.runner.storage.migrations.settings import from_stored
+from gossip_jax.runner.storage.migrations.settings import from_stored, kept_defaults
 from gossip_jax.runner.tasks.images import arrays, datasets, folder
 from gossip_jax.runner.util import cache
 from tests.support.prepared import write_tfds
@@ -118,6 +118,35 @@ def test_floats_that_are_no_bytes_keep_their_values(rng):
     images = rng.random((30, 8, 8, 1), np.float32)
     for scale in (1, 1e-9):
         np.testing.assert_array_equal(load(save(images * scale)).test.image, images[TEST] * scale)
+
+
+@pytest.mark.parametrize(("of_bytes", "of_floats"), [("train", "test"), ("test", "train")])
+def test_bytes_beside_fractions_are_refused_except_in_a_stored_run(of_bytes, of_floats, rng):
+    part = {"train": TRAIN, "test": TEST}
+    fractions = rng.random(GREY.shape, np.float32)[part[of_floats]]
+    save(**{f"x_{of_floats}": fractions})
+    with pytest.raises(ValueError, match=f"the {of_bytes} set .* the {of_floats} set .* one scale"):
+        load("a.npz")
+    config = resolve(Config(dataset="a.npz"))
+    stored = to_stored(config)
+    del stored["strict_scales"]
+    earlier = from_stored(stored)
+    dataset = earlier.load()
+    np.testing.assert_array_equal(getattr(dataset, of_bytes).image, GREY[part[of_bytes]])
+    np.testing.assert_array_equal(getattr(dataset, of_floats).image, fractions)
+    assert kept_defaults(config, earlier.settings()) == {"strict_scales": False}
+
+
+@pytest.mark.parametrize("dtype", [bool, np.float32])
+def test_binary_pixels_have_one_scale_as_integers_and_in_another_dtype(dtype):
+    binary = GREY // 128
+    dataset = load(save(binary, x_test=binary[TEST].astype(dtype)))
+    np.testing.assert_array_equal(dataset.train.image, binary[TRAIN])
+    np.testing.assert_array_equal(dataset.test.image, binary[TEST])
+
+
+def test_bytes_beside_divided_bytes_have_one_scale():
+    assert_holds(load(save(x_test=GREY[TEST] / 255)), GREY)
 
 
 def test_a_missing_test_set_is_held_out_and_a_validation_set_is_used():
