@@ -239,3 +239,14 @@ def test_documents_are_the_files_and_records_without_added_newlines(read, tmp_pa
     source = record_reader.Source(tmp_path / "a.zip")
     found = ["".join(one.pieces) for one in record_reader.read(source, record_reader.Reading())]
     assert found == ["one\ntwo", "x?", "", "y\n"]
+
+
+@pytest.mark.parametrize("version", [4, 5])
+def test_a_padded_table_gives_the_text_that_stored_runs_had(version, tmp_path):
+    """Stored runs have these versions of the reader, so only a new version may strip the cells."""
+    path = tmp_path / "a.csv"
+    path.write_text('id, text\n1, "a"\n2, b\n')
+    assert b"".join(corpus.read(path, version=version)) == b' "a"\n b\n'
+    path.write_text('id, text\n1, "a, b"\n')
+    with pytest.raises(ValueError, match=r"a\.csv, row 2 has 3 cells"):
+        b"".join(corpus.read(path, version=version))

@@ -265,7 +265,8 @@ def read(
     """Yields the documents of a split as UTF-8, in chunks of whole characters of about 1 MiB.
 
     Each document starts on a new line, and each record ends with a newline. Rows are never repaired, so
-    any `version` after `Reader.UNREPAIRED` reads like that one. The arguments are those of
+    any `version` after `Reader.UNREPAIRED` reads like that one. The cells of a padded CSV file
+    therefore keep their spaces, which are part of the text of stored runs. The arguments are those of
     `reader.Source`, and `reading` and the errors are those of `reader.read`.
     """
     pending: list[str] = []
