@@ -20,12 +20,13 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset
 from gossip_jax.runner.config import resolve
+from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage import checkpoints, leaves, records
 from gossip_jax.runner.storage.checkpoint_files import MetricBlocks
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.recovery import history, optimizer_state
-from gossip_jax.runner.storage.recovery.parent_run import with_origin
+from gossip_jax.runner.storage.recovery.parent_run import ParentCheckpoint, with_origin
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util.position import Position
@@ -654,3 +655,18 @@ def test_branching_and_resuming_read_each_kept_checkpoint_once(tmp_path, monkeyp
     train(tmp_path / "b", init_from=source, **settings, **STILL)
     go_on(source, 41)
     assert max(counts.values()) < 30, counts  # passes over all checkpoints, or over all metrics
+
+
+@pytest.mark.parametrize("position", [Position(0, 20), Position(1, 20), Position(1)])
+def test_a_source_with_epochs_of_unknown_length_is_refused(position, tmp_path, monkeypatch):
+    """Earlier releases recorded that length only with the metrics of a validation."""
+    notes = {"settings": to_stored(resolve(Config(workers=2))), "metrics": []}
+    marks = (history.Mark("start", position),)
+    part = history.Part(0, checkpoints.WHOLE, "run", marks, position, (0, 1), (0, 1), 1)
+    (tmp_path / "source.json").write_text('{"workers": 2}')
+    monkeypatch.setattr(history, "on_disk", lambda *_: {part: notes})
+    config = resolve(Config(workers=2, init_from=tmp_path))
+    with pytest.raises(ValueError, match=r"before its first validation.*resume"):
+        ParentCheckpoint(config)
+    notes["steps_per_epoch"] = 30
+    assert ParentCheckpoint(config).step == 30 * position.epoch + position.offset

@@ -52,7 +52,7 @@ class _Offer(NamedTuple):
     """What one process was given, and what it has found there."""
 
     given: Sequence[str]  # the folders; the parent's folder replaces one that holds its checkpoint
-    parts: list[tuple[Part, int]]  # each with its step
+    parts: list[tuple[Part, int | None]]  # each with its step, if that is known
 
 
 class ParentCheckpoint:
@@ -82,23 +82,31 @@ class ParentCheckpoint:
         self._local_parts: dict[Part, tuple[Checkpoints, dict[str, Any]]] = {}
         given = config["init_folders"] or config["init_from"]
         local_folders, _ = split_step(given)
-        local_parts: list[tuple[Part, int]] = []
+        local_parts: list[tuple[Part, int | None]] = []
         for folder in local_folders:
             local_parts.extend(self._parts_in(Path(folder)))
         names = [_about_held(Path(text)).get("folder", text) for text in given]
         offers = processes.gather(_Offer(names, local_parts), _Offer, "the checkpoints to start from")
         folders, step = split_step([text for offer in offers for text in offer.given])
-        steps: dict[Part, int] = {}
+        steps: dict[Part, int | None] = {}
         for offer in offers:
             steps.update(offer.parts)
+        known_steps = {part: number for part, number in steps.items() if number is not None}
+        if steps and not known_steps:
+            message = (
+                f"{flag('init_from')}: an earlier release saved {folders[0]} before its first "
+                f"validation, and did not record the length of its epochs. Continue that run with "
+                f"{flag('resume')} until it has saved another checkpoint"
+            )
+            agreement.refuse(processes, message, ())
         try:
-            self._state = _choose(steps, list(dict.fromkeys(folders)), step, config["origin"])
+            self._state = _choose(known_steps, list(dict.fromkeys(folders)), step, config["origin"])
         except ValueError as error:
             agreement.refuse(processes, f"{flag('init_from')}: {error}", ())
         first = self._state.parts[0]  # it has the latest notes
         self.folder = folders[0]
         self.run = first.run
-        self.step = steps[first]
+        self.step = known_steps[first]
         self.start = self._state.history[-1].start
         notes = {}
         if first.process == self._process:
@@ -165,8 +173,12 @@ class ParentCheckpoint:
                 return False
         return True
 
-    def _parts_in(self, folder: Path) -> Iterator[tuple[Part, int]]:
-        """Yields the workers' parts of all checkpoints in a folder, each with its step."""
+    def _parts_in(self, folder: Path) -> Iterator[tuple[Part, int | None]]:
+        """Yields the workers' parts of all checkpoints in a folder, each with its step.
+
+        The step is None if the length of an epoch is unknown. No run can start from such a part, since
+        the place in the data depends on that length.
+        """
         directory = RunDirectory(folder)
         num_workers = _about_held(folder).get("workers")
         if not num_workers:
@@ -186,9 +198,13 @@ class ParentCheckpoint:
             if not part.workers or not part.history:
                 continue
             epoch, offset = history.end_of(part.history)
-            step = epoch * _steps_per_epoch(notes) + offset
-            if not step:  # an earlier release saved it, before the run's first validation
+            if not (epoch or offset):
                 continue
+            epoch_steps = _steps_per_epoch(notes)
+            if not epoch_steps:
+                yield part, None
+                continue
+            step = epoch * epoch_steps + offset
             self._local_parts[part] = checkpoints, notes
             total_steps = notes["settings"].get("steps")
             if total_steps:  # the last interval may be shorter
