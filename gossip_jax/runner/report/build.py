@@ -172,8 +172,7 @@ def _add_table(
 
     # The first page shows the runs of full length, or else the longest ones.
     main_rows = next(iter(by_length.values()))
-    main_length = main_rows[0].length
-    main_plots = plots[main_length] if main_length in plots else plots[None]
+    main_plots = plots[None] if None in plots else plots[main_rows[0].length]
     figure_name = "against-bytes" if "against-bytes" in main_plots else slug(table.metric.name)
     return [*verdicts.paragraphs(main_rows), *summaries[0], main_plots[figure_name]]
 

@@ -9,6 +9,7 @@ from rich.console import Console
 
 from gossip_jax.runner.report import comparison, html_page
 from gossip_jax.runner.report.build import build
+from gossip_jax.runner.report.document import FIRST_PAGE
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
@@ -209,3 +210,13 @@ def test_a_terminal_wraps_long_labels_and_cuts_nothing(width):
     assert "…" not in shown
     assert shown.count("row") <= 2
     assert max(map(len, shown.splitlines())) <= width
+
+
+def test_the_first_page_plots_the_full_runs_if_a_size_was_shortened_to_the_length_of_another(tmp_path):
+    table = study({"Ring": METHODS["Ring"]}, SIZES)
+    small, large = table.rows
+    for row, epochs in ((small, None), (large, None), (large, 3)):
+        write_run(tmp_path, table, row, 0.5, epochs=epochs)
+    document = build(Results(tmp_path, [table]))
+    (figure,) = [part for part in document.pages[FIRST_PAGE].parts if part.startswith("![")]
+    assert "study-against-bytes.png" in figure
