@@ -57,7 +57,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. Its exit codes are those of `gossip-jax train`."""
     make_console()  # makes the output escape what it cannot encode, since messages may hold any path
     memory.reuse_freed_blocks(_LARGEST_KEPT)  # before the tokenizer starts its threads
-    options = _parse(arguments, Options())
+    typed_options = _parse(arguments, Options())
+    options = _with_workers(typed_options)
     cluster = _Cluster(options.processes)
     with reported(ValueError, OSError):
         for module in ("huggingface_hub", "jinja2", "tokenizers"):
@@ -70,18 +71,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
         else:
             # Parse again, with the stored values as the defaults of the flags that were not given.
             stored = prepare.stored_run(resumed)
-            resumed_options = _parse(arguments, Options.of_run(stored))
+            resumed_options = _with_workers(_parse(arguments, Options.of_run(stored)))
             config = prepare.resumed_run(resumed, stored, resumed_options)
     if not options.text.dry_run:
         config = config.as_typed(sys.argv[1:] if arguments is None else arguments)
-        is_scheduled = options.processes.process_id is None
+        is_scheduled = typed_options.processes.process_id is None
         train.run(config, cluster.processes, is_scheduled=is_scheduled, largest_kept=_LARGEST_KEPT)
 
 
 def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
-    """Parses the flags, and replaces `--workers auto` by a number."""
+    """Returns the options as the user typed them."""
     markers = (tyro.conf.OmitArgPrefixes,)
-    options = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
+    return tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
+
+
+def _with_workers(options: Options) -> Options:
+    """Replaces `--workers auto` by a number."""
     if options.training.workers != AUTO:
         return options
     # The workers must be counted this early, since the batch size and the steps depend on them.
@@ -94,7 +99,6 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
             training=options.training, asynchrony=options.asynchronous, output=options.output
         )
         training = dataclasses.replace(options.training, **frontend.auto_workers(config, count_workers))
-    # A detected cluster is kept, so that it need not be detected again. Other options stay as typed,
-    # since `checked` may have filled in the process ID, and `main` asks whether the user gave one.
+    # A detected cluster is kept, so that it need not be detected again.
     processes = discovered if options.processes.coordinator == AUTO else options.processes
     return dataclasses.replace(options, training=training, processes=processes)

@@ -106,9 +106,19 @@ def test_auto_counts_the_processes_of_a_cluster(monkeypatch):
     with_devices(monkeypatch, "tpu 4")
     detected = ProcessOptions("node0:7000", 4, 1, on_lost="stop")
     monkeypatch.setattr(discovery, "resolve", lambda _: detected)
-    arguments = ["--workers", "auto", "--coordinator", "auto", "a/model"]
-    options = finetune._parse(arguments, finetune.Options())
-    assert (options.model, options.training.workers, options.processes) == ("a/model", 16, detected)
+    calls = []
+    prepare = SimpleNamespace(new_run=lambda options, _: Config(training=options.training))
+    monkeypatch.setattr("gossip_jax.finetune.prepare", prepare, raising=False)
+    monkeypatch.setattr(finetune.extras, "require", lambda *_: None)
+    monkeypatch.setattr(memory, "reuse_freed_blocks", lambda _: None)
+
+    def run(config, processes, is_scheduled, largest_kept):
+        calls.append((config.training.workers, processes, is_scheduled))
+
+    monkeypatch.setattr(train, "run", run)
+    finetune.main(["--workers", "auto", "--coordinator", "auto", "a/model"])
+    # The process ID was not typed, so the command that resumes the run must not name it.
+    assert calls == [(16, detected, True)]
 
 
 @pytest.mark.parametrize(
