@@ -33,6 +33,7 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
     The parallel edges of a multigraph count as one, and their weights are added.
 
     A matrix is read like such a graph: its entry [i, k], unless it is 0, is the weight that i gives k.
+    With two workers, rows of integers that are all (0, 1) or (1, 0) are edges. Floats are a matrix.
 
     Args:
       num_workers: W, from 1 to `limits.MAX_WORKERS`.
@@ -90,8 +91,8 @@ def _edges_and_arcs(num_workers: int, description: Any) -> tuple[Iterable[object
     is_whole = array.dtype.kind in "iuf" and bool((np.nan_to_num(array, nan=0.5) % 1 == 0).all())
     has_pairs = is_whole and array.shape[1:] == (2,)
     is_square = array.shape == (num_workers, num_workers)
-    # With two workers, the rows (0, 1) and (1, 0) are edges, although they form a square.
-    if not is_square or (has_pairs and (array.sum(axis=1) == 1).all()):
+    # With two workers, the integer rows (0, 1) and (1, 0) are edges, although they form a square.
+    if not is_square or (has_pairs and array.dtype.kind != "f" and (array.sum(axis=1) == 1).all()):
         rows = array.astype(int) if has_pairs else array
         return rows.tolist(), None
     arcs: _Arcs = {}

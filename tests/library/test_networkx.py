@@ -70,3 +70,12 @@ def test_arrays_of_edges_and_adjacency_matrices_give_the_graph_of_their_edges(co
     adjacent, right = nx.to_numpy_array(chain), gj.graphs.from_edges(count, [*chain.edges])
     for given in (np.argwhere(adjacent), adjacent, adjacent + np.eye(count)):
         assert gj.graphs.from_edges(count, given.astype(dtype)) == right
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_identity_matrix_has_no_edges(count):
+    assert gj.graphs.from_edges(count, np.eye(count)) == gj.graphs.from_edges(count, [])
+
+
+def test_two_pairs_of_integers_are_edges_although_they_form_the_identity_matrix():
+    assert gj.graphs.from_edges(2, [(1, 0), (0, 1)]) == gj.graphs.from_edges(2, [(0, 1)])
