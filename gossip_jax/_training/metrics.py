@@ -52,6 +52,8 @@ def num_correct(
             f"{list(classes.shape)}"
         )
     num_examples = len(classes)
+    if num_examples == 0:
+        return jnp.int32(0)
     batch_size = min(batch_size, num_examples)
     num_batches = math.ceil(num_examples / batch_size)
     batches = jnp.arange(num_batches * batch_size).reshape(num_batches, batch_size)

@@ -32,6 +32,11 @@ def test_labels_may_be_of_any_integer_type():
         assert found == 2
 
 
+def test_none_of_no_examples_is_correct():
+    count = metrics.num_correct(lambda x: x, np.zeros((0, 3), np.float32), np.zeros(0, np.int32))
+    assert (count, count.dtype) == (0, jnp.int32)
+
+
 def test_a_test_set_may_be_numpy_arrays():
     assert metrics.num_correct(lambda x: x, np.eye(3, dtype=np.float32), np.array([0, 1, 1])) == 2
 
