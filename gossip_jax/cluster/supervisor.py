@@ -32,7 +32,7 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
 from gossip_jax.runner.util.address import advertised_address, free_port
 from gossip_jax.runner.util.awake_clock import Clock
-from gossip_jax.runner.util.children import flush_output
+from gossip_jax.runner.util.children import flush_output, how_it_ended
 from gossip_jax.runner.util.interrupts import STOP_BARRIER, StopRequest, exit_code, stop_signals
 from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.position import Position
@@ -449,7 +449,7 @@ class Supervisor:
         else:
             # JAX's runtime aborts the other trainers when the first one ends.
             cause = Cause.ERROR if code == -signal.SIGABRT else Cause.KILLED
-            crash = Crashed(cause, f"was killed by {signal.Signals(-code).name}")
+            crash = Crashed(cause, how_it_ended(code))
         self._coordinator.send(crash)
 
     def _halt(self) -> None:

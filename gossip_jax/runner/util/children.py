@@ -38,7 +38,13 @@ def flush_output() -> None:
 
 def how_it_ended(code: int) -> str:
     """Describes an exit code, which is -n for signal n."""
-    return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        name = signal.Signals(-code).name
+    except ValueError:  # most real-time signals have no name
+        name = f"signal {-code}"
+    return f"was killed by {name}"
 
 
 def ask[T](function: Callable[[], T], what: str, on_cpu: bool = False) -> T:

@@ -50,6 +50,11 @@ def test_a_call_gives_its_result_or_says_what_went_wrong(fork):
     assert "ZeroDivisionError" in process.output
 
 
+@pytest.mark.parametrize(("code", "name"), [(-9, "SIGKILL"), (-35, "signal 35")])
+def test_a_signal_without_a_name_is_given_by_its_number(code, name):
+    assert children.how_it_ended(code) == f"was killed by {name}"
+
+
 def test_output_comes_in_whole_lines_and_loses_nothing():
     output = children.Output()
     assert output.lines() == []
