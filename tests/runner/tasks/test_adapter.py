@@ -177,3 +177,14 @@ def test_a_task_file_that_exits_is_a_mistake(tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text("raise SystemExit(1)")
     with pytest.raises(ValueError, match=r"called sys.exit\(1\)"):
         TaskReference("script.py:task", directory=tmp_path).load()
+
+
+@pytest.mark.parametrize(
+    "column",
+    [np.arange(40).astype("m8[s]"), np.array(["a", None] * 20, np.dtypes.StringDType(na_object=None))],
+    ids=["durations", "missing strings"],
+)
+def test_a_column_that_holds_no_numbers_is_refused(column):
+    task = dataclasses.replace(SLOPE, data=Dataset(column, column))
+    with pytest.raises(ValueError, match="must be arrays of numbers"):
+        resolve(Config(task="task", task_object=task)).load()

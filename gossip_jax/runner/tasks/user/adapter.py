@@ -21,6 +21,7 @@ from gossip_jax.runner.tasks.data import (
     LazyExamples,
     as_array,
     checksum,
+    is_numeric,
     number_of,
     read,
     without_strings,
@@ -204,7 +205,7 @@ def _as_arrays(examples: PyTree, what: str, may_hold_strings: bool) -> PyTree:
     # empty, so all leaves are checked.
     numeric_leaves = jax.tree.leaves(without_strings(arrays)) if may_hold_strings else []
     for leaf in numeric_leaves or jax.tree.leaves(arrays):
-        if leaf.dtype.kind in "OSUM":  # objects, bytes, strings or dates
+        if not is_numeric(leaf):
             raise ValueError(
                 f"{what} must be arrays of numbers; got dtype {leaf.dtype}. Beside them, it may hold "
                 f"strings, none of them missing, for the task's groups or labels function"
