@@ -682,9 +682,11 @@ class _Coordinator:
             return
         for barrier in generation.barriers.values():
             late = [process for process in training if process not in barrier.values]
+            if not late:  # all have arrived, but the barrier is held after a SIGTERM
+                continue
             self._report_waiting(len(late), now - barrier.since)
             seconds, flag = barrier.first.timeout
-            if late and now - barrier.since > seconds:
+            if now - barrier.since > seconds:
                 names = ", ".join(self._members[process].hello.name for process in late)
                 reason = (
                     f"{names} did not reach "

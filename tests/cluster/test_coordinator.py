@@ -226,6 +226,20 @@ def test_missing_processes_are_announced_once_and_then_named(server):
     assert isinstance(first.expect(Notice | Refused), Refused)
 
 
+def test_no_wait_is_announced_at_a_barrier_that_all_have_reached(server):
+    """After a SIGTERM, the first barrier is held for a while, although nobody is late."""
+    first, second, third = server.start(3, min_processes=2)
+    third.send(Leaving())
+    halt(first, second)
+    expect_all([first, second], Start)
+    first.reach(0)
+    server.advance(2)
+    assert first.expect(Notice).text == "waiting for 1 of 3 processes"
+    second.reach(0)
+    server.advance(3)
+    assert isinstance(first.expect(Notice | Released), Released)
+
+
 def test_a_quorum_starts_once_no_other_process_connects(server):
     peers = [server.connect(process, 3, min_processes=2, peer_timeout=2) for process in (2, 0)]
     for _ in range(2):
