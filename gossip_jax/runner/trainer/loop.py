@@ -89,7 +89,8 @@ class Watch:
 
     Attributes:
       muted: workers to exclude from one step's exchange, which shows whether they diverge alone.
-      first_nonfinite: the result, int32 [W]: the step at which each worker became non-finite, or 0.
+      first_nonfinite: the result, int32 with an entry for each present worker: the step at which that
+        worker became non-finite, or 0.
     """
 
     muted: drawn_rounds.Muted | None = None
