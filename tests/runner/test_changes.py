@@ -459,3 +459,10 @@ def test_a_tasks_file_is_run_again_in_each_call_since_it_may_read_other_files(ed
     np.save("x.npy", np.full(32, 2, np.float32))
     with pytest.warns(UserWarning, match="the training data .*have changed"):
         assert table() == (pytest.approx(4 * before), 1)
+
+
+@pytest.mark.parametrize("name", ["library/model.py", "lib_utils.py", "lib/model.py"])
+def test_a_users_file_in_the_folder_of_the_environment_is_no_library(name):
+    assert not loading.is_library(f"{sys.prefix}/{name}")
+    assert loading.is_library(json.__file__)
+    assert loading.is_library(np.__file__)

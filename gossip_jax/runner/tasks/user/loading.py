@@ -404,9 +404,9 @@ def is_library(filename: str) -> bool:
     if filename.startswith("<ipython-input"):  # a cell, in some kernels
         return False
     package = f"{Path(__file__).parents[3]}/"  # the folder of gossip_jax
-    python_folders = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
+    standard_library = f"{Path(os.__file__).parent}/"
     is_installed = "/site-packages/" in filename or "/dist-packages/" in filename
-    return is_installed or filename.startswith(("<", package, *python_folders))
+    return is_installed or filename.startswith(("<", package, standard_library))
 
 
 def _imported_files(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:
