@@ -138,7 +138,6 @@ EXEMPT = {
     "changes no model": "log profile cache download accept_changes layer_metrics",
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task strict_task",
     "is set only by stored runs; see tests/runner/test_sources.py": "holds_out_tenth",
-    "is set only by stored runs; see tests/runner/tasks/test_own_data.py": "strict_scales",
     "is derived from the length; see tests/runner/config/test_outer.py": "derived_defaults",
     "finds or keeps the start of a branch; see tests/runner/test_results_folder.py": (
         "init_folders origin keep_every keep_steps"

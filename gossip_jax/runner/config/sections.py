@@ -128,10 +128,6 @@ class DataConfig:
     reader: tyro.conf.Suppress[int] = field(default=Reader.WHOLE.value, metadata=RESULT)
     """The `Reader` of a user's files. A resumed run uses its stored one, and so gets the same data."""
 
-    strict_scales: tyro.conf.Suppress[bool] = field(default=True, metadata=RESULT)
-    """Only a migration turns it off. If a user's dataset has integer inputs in one split and floats in
-    [0, 1] in another, the splits may then be on different scales."""
-
     text_bytes: int | None = field(default=None, metadata=RESULT)
     """Bytes of text to train on, sampled from the whole text. Default: all of a --text-file, and
     200,000 of a built-in text."""
@@ -384,7 +380,8 @@ class CommunicationConfig:
     base, else every.
 
     With other peers: only the communicating workers send (pairs), or their whole matching does, which
-    compiles faster (matchings). Default: pairs for up to 16 workers (8 for pairing with p = 1)."""
+    compiles faster (matchings). Unless you choose, up to 16 workers use pairs (8 for pairing with
+    p = 1)."""
 
     overlap: Annotated[int, tyro.conf.arg(metavar="STEPS")] = field(default=0, metadata=COMPILED)
     """Run each exchange while training continues, and apply it this many steps later, or when the next

@@ -236,7 +236,6 @@ EXEMPT = {
     "must not change the model": "accumulate eval_every validate_every layer_metrics",
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task strict_task",
     "is set only by stored runs; see tests/runner/test_sources.py": "holds_out_tenth",
-    "is set only by stored runs; see tests/runner/tasks/test_own_data.py": "strict_scales",
     "is derived from the length; see test_outer.py": "derived_defaults",
     "needs a stored run; see tests/runner/test_init_from.py": "init_from origin",
     "matters only if a worker diverges; see tests/runner/recovery": "on_nan",

@@ -14,7 +14,7 @@ from PIL import Image
 
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.stored import to_stored
-from gossip_jax.runner.storage.migrations.settings import from_stored, kept_defaults
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.tasks.images import arrays, datasets, folder
 from gossip_jax.runner.util import cache
 from tests.support.prepared import write_tfds
@@ -121,20 +121,12 @@ def test_floats_that_are_no_bytes_keep_their_values(rng):
 
 
 @pytest.mark.parametrize(("of_bytes", "of_floats"), [("train", "test"), ("test", "train")])
-def test_bytes_beside_fractions_are_refused_except_in_a_stored_run(of_bytes, of_floats, rng):
+def test_bytes_beside_fractions_are_refused(of_bytes, of_floats, rng):
     part = {"train": TRAIN, "test": TEST}
     fractions = rng.random(GREY.shape, np.float32)[part[of_floats]]
     save(**{f"x_{of_floats}": fractions})
     with pytest.raises(ValueError, match=f"the {of_bytes} set .* the {of_floats} set .* one scale"):
         load("a.npz")
-    config = resolve(Config(dataset="a.npz"))
-    stored = to_stored(config)
-    del stored["strict_scales"]
-    earlier = from_stored(stored)
-    dataset = earlier.load()
-    np.testing.assert_array_equal(getattr(dataset, of_bytes).image, GREY[part[of_bytes]])
-    np.testing.assert_array_equal(getattr(dataset, of_floats).image, fractions)
-    assert kept_defaults(config, earlier.settings()) == {"strict_scales": False}
 
 
 @pytest.mark.parametrize("dtype", [bool, np.float32])

@@ -26,7 +26,7 @@ BEFORE_0_9_0 = {
     "text_bytes": 200_000,
 }
 _BEFORE_0_10_0 = {"strict_task": False}
-_BEFORE_0_12_0 = {"holds_out_tenth": True, "strict_scales": False}
+_BEFORE_0_12_0 = {"holds_out_tenth": True}
 # The earlier defaults for SGD, which also applied to the protocols that now have other defaults.
 _THESIS = {"momentum": 0.99, "learning_rate": 0.001}
 
@@ -45,7 +45,6 @@ EARLIER = {
     "plain_task": False,
     "schedule": "constant",
     "shuffle_intervals": True,
-    "strict_scales": False,
     "strict_task": False,
     "text_bytes": 200_000,
     "warmup": 0,
@@ -98,8 +97,6 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         settings["plain_task"] = True  # this setting changes nothing for a built-in task
     if registry.is_built_in(settings["task"]):
         settings["strict_task"] = True
-    if settings["task"] is not None or settings["dataset"] in registry.TASKS:
-        settings["strict_scales"] = True  # this setting changes only a user's `--dataset`
     if "holds_out_tenth" not in stored:
         settings |= _split_before_0_12_0(settings)
     if "reader" not in stored and settings["shuffle_intervals"]:  # the run is from before 0.9.0
@@ -212,7 +209,6 @@ def describe_kept(
         "holds_out_tenth": not any(_may_hold_out_unscored(start) for start in starts),
         "reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
         "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
-        "strict_scales": True,  # a dataset that it affects is reported when it is loaded
         "strict_task": True,
     }
     if config["steps"] is not None and not outer.is_short(config, config["steps"]):

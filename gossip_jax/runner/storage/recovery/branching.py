@@ -48,7 +48,6 @@ _NOT_SHOWN = {
     "validate_every",
     "derived_defaults",
     "reader",
-    "strict_scales",
     "holds_out_tenth",
     "task_info",
     "protocol_info",

@@ -76,9 +76,7 @@ def check_size(num_bytes: int, remedy: str = "") -> None:
         )
 
 
-def to_dataset(
-    name: str, splits: Mapping[str, Examples], is_partial: bool = False, strict_scales: bool = True
-) -> Images:
+def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = False) -> Images:
     """Returns a dataset that is normalised by the statistics of its training set.
 
     Args:
@@ -87,15 +85,12 @@ def to_dataset(
         set; if both are missing, a fixed fifth of the training set is held out.
       is_partial: whether a validation set that copies the test set may select models, as with
         `Reader.PARTIAL`.
-      strict_scales: the setting of this name.
 
     Raises:
       ValueError: the arrays are no classification dataset; the message says why.
     """
     labels, classes = _class_indices({split: examples.label for split, examples in splits.items()})
-    inputs, white = _as_images(
-        {split: examples.image for split, examples in splits.items()}, strict_scales
-    )
+    inputs, white = _as_images({split: examples.image for split, examples in splits.items()})
     for split in splits:
         if len(inputs[split]) != len(labels[split]):
             raise ValueError(
@@ -197,9 +192,7 @@ def _label_column(split: str, labels: np.ndarray) -> np.ndarray:
     return column.astype(np.int64)
 
 
-def _as_images(
-    inputs: Mapping[str, np.ndarray], strict_scales: bool
-) -> tuple[dict[str, np.ndarray], int]:
+def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray], int]:
     """Returns uint8 or float32 [n, height, width, channels], and the value that is scaled to 1."""
     for split, array in inputs.items():
         if array.dtype.kind not in "biuf":
@@ -216,12 +209,12 @@ def _as_images(
             )
     # Floats that all lie in [0, 1] may be bytes divided by 255. One factor undoes that in all splits of
     # floats, so that they keep a common scale; a split of integers is not scaled.
-    of_floats = [split for split, array in arrays.items() if array.dtype.kind in "bf"]
-    of_integers = [split for split in arrays if split not in of_floats]
-    of_large_integers = [split for split in of_integers if not _in_unit_range(arrays[split])]
-    are_fractions = bool(of_floats) and all(_in_unit_range(arrays[split]) for split in of_floats)
+    float_splits = [split for split, array in arrays.items() if array.dtype.kind in "bf"]
+    integer_splits = [split for split in arrays if split not in float_splits]
+    nonbinary_splits = [split for split in integer_splits if not _in_unit_range(arrays[split])]
+    are_fractions = bool(float_splits) and all(_in_unit_range(arrays[split]) for split in float_splits)
     scale = 255 if are_fractions else 1
-    if strict_scales and of_integers and not of_large_integers:
+    if integer_splits and not nonbinary_splits:
         scale = 1  # Integers that are all 0 or 1 already have the scale of the fractions.
     pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
     if all(array is not None for array in pixels.values()):
@@ -230,15 +223,12 @@ def _as_images(
     else:
         arrays = {split: _as_finite_floats(split, array) for split, array in arrays.items()}
         white = 1
-        if are_fractions and of_large_integers:
-            problem = (
-                f"the inputs of the {of_large_integers[0]} set are integers outside [0, 1], but those "
-                f"of the {of_floats[0]} set are floats in [0, 1]; save all sets as floats on one "
+        if are_fractions and nonbinary_splits:
+            raise ValueError(
+                f"the inputs of the {nonbinary_splits[0]} set are integers outside [0, 1], but those "
+                f"of the {float_splits[0]} set are floats in [0, 1]; save all sets as floats on one "
                 f"scale, for example by dividing bytes by 255"
             )
-            if strict_scales:
-                raise ValueError(problem)
-            progress.warning(f"{problem}, and start a new run. This one keeps the data that it had")
     if len(shape) == 1:
         shape = _shape_of_flat_inputs(arrays["train"])
     return {split: array.reshape(-1, *shape) for split, array in arrays.items()}, white

@@ -108,7 +108,7 @@ def user_dataset_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
     # The name becomes part of the names of folders.
     name = re.sub(r"[^\w.-]+", "_", PurePath(dataset).name).strip("._")[:50] or "images"
     reads = ("task_dir",) if dataset.lower().endswith(".npz") else ("task_dir", "image_size")
-    return _task(name, load, datasets.may_be_prepared(dataset), (*reads, "reader", "strict_scales"))
+    return _task(name, load, datasets.may_be_prepared(dataset), (*reads, "reader"))
 
 
 def _make_learner(

@@ -179,7 +179,6 @@ def load_user_dataset(
     image_size: int | None = None,
     built_in: Sequence[str] = NAMES,
     reader: int = Reader.WHOLE,
-    strict_scales: bool = True,
 ) -> Images:
     """Loads an .npz file, a folder of images, or any prepared classification dataset.
 
@@ -193,7 +192,6 @@ def load_user_dataset(
       image_size: the side of the square that images are scaled to, except in an .npz file.
       built_in: the names to suggest if nothing is found.
       reader: the version of the reader.
-      strict_scales: the setting of this name.
 
     Raises:
       ValueError: it is not there, is damaged or past a limit, or is no classification dataset.
@@ -221,7 +219,7 @@ def load_user_dataset(
             splits = folder.read(path, image_size, is_partial)
         else:
             splits = arrays.read_npz(path, is_partial)
-        return arrays.to_dataset(path.name, splits, is_partial, strict_scales)
+        return arrays.to_dataset(path.name, splits, is_partial)
 
 
 def _not_found(dataset: str, directory: Path, built_in: Sequence[str]) -> str:
