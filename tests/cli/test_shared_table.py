@@ -133,16 +133,17 @@ def test_three_commands_with_ten_kills_give_the_records_of_one(file, undisturbed
 def with_faults(file, out, runs_at_once):
     """Seed 1 of A raises an error, seed 2 ends every process, and seed 3 ends one."""
 
+    runs = []  # the learning rate and the seed of each run that this process is training
+
     def fail(shown, after):
-        seed = shown._setup.config.training.seed if shown._label.startswith("A") else None
         if after[0].progress.epoch != 2:
             return
-        if seed == 3 and not (out / "killed").exists():
+        if runs[0] == (0.1, 3) and not (out / "killed").exists():
             (out / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
     def crash(setups, *_):
-        runs = [(setup.config["learning_rate"], setup.config["seed"]) for setup in setups]
+        runs[:] = [(setup.config["learning_rate"], setup.config["seed"]) for setup in setups]
         if (0.1, 2) in runs:
             os._exit(7)
         if (0.1, 1) in runs:
