@@ -13,7 +13,7 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.storage import checkpoint_files
+from gossip_jax.runner.storage import checkpoint_files, states
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer.programs import program
 from gossip_jax.runner.util.position import Position
@@ -73,7 +73,8 @@ def test_a_stored_state_loads(version, name, stored):
     assert jax.tree.structure(progress.state) == jax.tree.structure(like)
     arrays = directory.checkpoints.open(1).arrays(".params")
     kernel = arrays[".params['Dense_0']['kernel']"]
-    np.testing.assert_array_equal(progress.state.params["Dense_0"]["kernel"], kernel)
+    loaded = states.to_host(setup, progress.state).values()
+    np.testing.assert_array_equal([state.params["Dense_0"]["kernel"] for state in loaded], kernel)
 
 
 @pytest.mark.slow_but_one
