@@ -17,6 +17,7 @@ from jax import Array, lax
 from gossip_jax._base import axis
 from gossip_jax._base._buckets import concatenated
 from gossip_jax._base._mesh import inner_axes
+from gossip_jax._base.integers import divide_rounding_up
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,7 +54,7 @@ class Blocks:
     @property
     def _grid(self) -> tuple[int, int]:
         """The number of blocks down and across the matrix."""
-        return _ceil_div(self.rows, self.height), _ceil_div(self.columns, self.width)
+        return divide_rounding_up(self.rows, self.height), divide_rounding_up(self.columns, self.width)
 
     @property
     def count(self) -> int:
@@ -175,12 +176,8 @@ def as_stacks(array: Array, shapes: Sequence[tuple[int, ...]]) -> list[Array]:
 
 def _even_part(size: int, maximum: int) -> int:
     """Returns the length of the fewest equal parts, none longer than `maximum`, that cover `size`."""
-    num_parts = _ceil_div(size, maximum)
-    return _ceil_div(size, num_parts)
-
-
-def _ceil_div(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)
+    num_parts = divide_rounding_up(size, maximum)
+    return divide_rounding_up(size, num_parts)
 
 
 def blockwise(function: Callable[..., Any], *arrays: Array) -> Any:

@@ -21,6 +21,7 @@ import msgspec
 import numpy as np
 from jax import Array
 
+from gossip_jax._base.integers import divide_rounding_up
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.flag_names import flag
 
@@ -58,11 +59,7 @@ class Quantised(NamedTuple):
 
 def num_blocks(shape: tuple[int, ...]) -> int:
     """The number of scales of a weight."""
-    return _ceil_divide(math.prod(shape), BLOCK)
-
-
-def _ceil_divide(dividend: int, divisor: int) -> int:
-    return (dividend + divisor - 1) // divisor
+    return divide_rounding_up(math.prod(shape), BLOCK)
 
 
 def quantise(weight: np.ndarray) -> Quantised:
@@ -141,12 +138,14 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     # used otherwise, since bitsandbytes too computes with the exact ones.
     if not np.allclose(vector(".quant_map", 16).astype(np.float32), LEVELS, rtol=2**-8):
         raise ValueError("its quant_map is not that of NF4")
-    scales = vector(".absmax", _ceil_divide(num_entries, state.blocksize))
+    scales = vector(".absmax", divide_rounding_up(num_entries, state.blocksize))
     nested = state.nested_blocksize  # only with double quantisation
     if (scales.dtype == np.uint8) != bool(nested):
         raise ValueError(f"its absmax has type {scales.dtype}")
     if nested:
-        outer_scales = vector(".nested_absmax", _ceil_divide(len(scales), nested)).astype(np.float32)
+        outer_scales = vector(".nested_absmax", divide_rounding_up(len(scales), nested)).astype(
+            np.float32
+        )
         levels = vector(".nested_quant_map", 256).astype(np.float32)
         scales = levels[scales] * outer_scales[np.arange(len(scales)) // nested] + state.nested_offset
     if not np.isfinite(scales).all():

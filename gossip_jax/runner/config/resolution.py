@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from gossip_jax._base.integers import divide_rounding_up
 from gossip_jax.runner.config import gain, outer, user_objects, validation
 from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
@@ -147,18 +148,14 @@ def _implied(config: Resolved) -> dict[str, Any]:
     if steps is not None:
         eval_every = config.training.eval_every
         if eval_every is None:
-            eval_every = min(_divide_rounding_up(steps, 10), _MAX_DEFAULT_EVAL_EVERY)
+            eval_every = min(divide_rounding_up(steps, 10), _MAX_DEFAULT_EVAL_EVERY)
             if "validate_every" not in config.given():
-                implied["validate_every"] = _divide_rounding_up(
+                implied["validate_every"] = divide_rounding_up(
                     _MIN_STEPS_BETWEEN_VALIDATIONS, eval_every
                 )
         implied["eval_every"] = eval_every
-        implied["epochs"] = _divide_rounding_up(steps, eval_every)
+        implied["epochs"] = divide_rounding_up(steps, eval_every)
     return implied
-
-
-def _divide_rounding_up(dividend: int, divisor: int) -> int:
-    return (dividend + divisor - 1) // divisor
 
 
 def _protocol_defaults(config: Resolved) -> dict[str, Any]:
