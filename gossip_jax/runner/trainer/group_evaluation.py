@@ -120,9 +120,7 @@ def _evaluate(
     """
 
     def of_run(run: Array) -> _Evaluation:
-        workers = jax.tree.map(
-            lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), models
-        )
+        workers = run_groups.select_run(models, run)
         mean = mean_replica.in_program(workers, averages_statistics)
         scored = scorer.in_program(workers, mean.model, mean.are_equal, rows, starts[run], size, frozen)
         return _Evaluation(mean, *scored)

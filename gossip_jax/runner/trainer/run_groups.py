@@ -132,7 +132,7 @@ def unstacked(engine: Engine, state: WorkerState) -> list[WorkerState]:
     if num_runs == 1:
         return [state]
     if axis.is_on_cpu():  # a program for all runs would take longer to compile than these launches take
-        select = engine.program.jit(_of_run, compiler_options=xla.for_small_program())
+        select = engine.program.jit(select_run, compiler_options=xla.for_small_program())
         return [select(state, run) for run in range(num_runs)]
     unstack = engine.program.jit(_unstack, static_argnums=1, compiler_options=xla.quick_to_compile())
     return unstack(state, num_runs)
@@ -142,10 +142,11 @@ def _stack(states: list[WorkerState]) -> WorkerState:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves, axis=1), *states)
 
 
-def _of_run(stacked: PyTree, run: Array | int) -> PyTree:
+def select_run(stacked: PyTree, run: Array | int) -> PyTree:
+    """Returns one run's part of a group's values: leaves [W, S, ...] become [W, ...]."""
     """Selects one run from arrays [W, S, ...], which gives [W, ...]."""
     return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), stacked)
 
 
 def _unstack(state: WorkerState, count: int) -> list[WorkerState]:
-    return [_of_run(state, run) for run in range(count)]
+    return [select_run(state, run) for run in range(count)]
