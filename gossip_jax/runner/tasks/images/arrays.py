@@ -213,22 +213,22 @@ def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray],
     integer_splits = [split for split in arrays if split not in float_splits]
     nonbinary_splits = [split for split in integer_splits if not _in_unit_range(arrays[split])]
     are_fractions = bool(float_splits) and all(_in_unit_range(arrays[split]) for split in float_splits)
-    scale = 255 if are_fractions else 1
-    if integer_splits and not nonbinary_splits:
-        scale = 1  # Integers that are all 0 or 1 already have the scale of the fractions.
+    # Integers that are all 0 or 1 already have the scale of the fractions.
+    are_integers_binary = bool(integer_splits) and not nonbinary_splits
+    scale = 255 if are_fractions and not are_integers_binary else 1
     pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
     if all(array is not None for array in pixels.values()):
         arrays = {split: array for split, array in pixels.items() if array is not None}
         white = 255
+    elif are_fractions and nonbinary_splits:
+        raise ValueError(
+            f"the inputs of the {nonbinary_splits[0]} set are integers outside [0, 1], but those "
+            f"of the {float_splits[0]} set are floats in [0, 1]; save all sets as floats on one "
+            f"scale, for example by dividing bytes by 255"
+        )
     else:
         arrays = {split: _as_finite_floats(split, array) for split, array in arrays.items()}
         white = 1
-        if are_fractions and nonbinary_splits:
-            raise ValueError(
-                f"the inputs of the {nonbinary_splits[0]} set are integers outside [0, 1], but those "
-                f"of the {float_splits[0]} set are floats in [0, 1]; save all sets as floats on one "
-                f"scale, for example by dividing bytes by 255"
-            )
     if len(shape) == 1:
         shape = _shape_of_flat_inputs(arrays["train"])
     return {split: array.reshape(-1, *shape) for split, array in arrays.items()}, white
