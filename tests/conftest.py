@@ -159,7 +159,9 @@ def shared() -> Path:
 def mnist(shared) -> Any:
     """MNIST as tensorflow-datasets has prepared it, which takes long to decode."""
     from gossip_jax.runner.tasks.images import datasets
+    from gossip_jax.runner.util import cache
 
+    cache.use()  # so that the tests that train on it do not decode it again
     return datasets.load("mnist", shared / "data" / "tfds")
 
 
