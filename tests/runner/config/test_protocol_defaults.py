@@ -48,6 +48,7 @@ def test_a_protocol_that_needs_every_step_communicates_at_every_step(given):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("optimised")
 @pytest.mark.parametrize("protocol", [name for name, spec in SPECS.items() if spec.defaults])
 def test_a_narrow_model_learns_digits_with_the_defaults(protocol, tmp_path):
     config = Config(protocol=protocol, width=64, batch_size=32, epochs=60, validate_every=60)
