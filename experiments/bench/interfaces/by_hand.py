@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 FRACTION = 1 / 32  # of an array's entries, which top-k keeps
+BETA = 0.4  # the moving rate of EASGD, times the number of workers
 
 Result = tuple[Array, Array, Array]
 Rule = Callable[..., Result]
@@ -58,7 +59,7 @@ def ring(x: Array, u: Array, a: Array, b: Array, k: Array) -> Result:
 
 def center(x: Array, u: Array, a: Array, b: Array, k: Array) -> Result:
     """EASGD, with the centre a."""
-    pull = 0.1 * (x - a)
+    pull = BETA / lax.axis_size("workers") * (x - a)
     return x - pull + u, a + lax.psum(pull, "workers"), b
 
 

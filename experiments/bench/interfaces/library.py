@@ -56,12 +56,15 @@ def functions(size: str, workers: gj.Placement, repeats: int) -> Iterator[Timing
         updates, state = SGD.update(functional.mean_gradient(grads), state)
         return optax.apply_updates(params, updates), state
 
+    def easgd(params: PyTree, center: PyTree, key: Array) -> tuple[PyTree, PyTree]:
+        return functional.easgd_exchange(params, center, True, by_hand.BETA / workers.num_workers)
+
     elastic = functools.partial(functional.elastic_exchange, alpha=0.5)
     exchanges = {
         "elastic_exchange": (gossip(functional.draw_pairing, elastic), by_hand.pair),
         "pull_exchange": (gossip(functional.draw_peers, functional.pull_exchange), by_hand.pair),
         "push_exchange": (gossip(functional.draw_peers, functional.push_exchange), by_hand.pair),
-        "easgd_exchange": (lambda x, c, _: functional.easgd_exchange(x, c, True, 0.1), by_hand.center),
+        "easgd_exchange": (easgd, by_hand.center),
     }
     cases = {name: (training(exchange), rule) for name, (exchange, rule) in exchanges.items()}
     cases["mean_gradient"] = (SGD.init, all_reduce), by_hand.mean_update
@@ -94,7 +97,7 @@ def protocols(count: int = WORKERS) -> dict[str, Case]:
             by_hand.corrected_pair,
         ),
         "gossiping_sgd": (gj.gossiping_sgd(), peers, by_hand.pair),
-        "elastic_averaging": (gj.elastic_averaging(0.1, 1), None, by_hand.center),
+        "elastic_averaging": (gj.elastic_averaging(by_hand.BETA / count, 1), None, by_hand.center),
         "dpsgd": (gj.dpsgd(), ring, by_hand.ring),
         "push_sum": (gj.push_sum(), ring, by_hand.ring),
         "gosgd": (gj.gosgd(), peers, by_hand.pair),
