@@ -118,7 +118,7 @@ def mix(
 
     The sum is over the round's contacts. Differences are taken in float32 or wider, and entries that
     are equal on both workers contribute zero, also if they are infinite. Between the workers of one
-    device, only the replicas that are in contact are read, unless there are `wire_bits`.
+    device, only the replicas that are in contact are read, except that `wire_bits` rotates them all.
 
     Args:
       updates: this worker's updates, a pytree of arrays.

@@ -139,6 +139,12 @@ def decode(mine: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -
     return jnp.where(has_no_sign, 0, levels).astype(jnp.float32) * step
 
 
+def estimate_difference(mine: Blocks, theirs: Blocks, noise: Noise, bits: int) -> Blocks:
+    """Returns what `decode` gives after both messages, for two sides that are on one device."""
+    step = step_size(probe(mine, noise), probe(theirs, noise), bits)
+    return decode(encode(mine, step, noise, bits), encode(theirs, step, noise, bits), step, bits)
+
+
 def wrapped(levels: Array, bits: int) -> Array:
     """Returns, for each level, the integer nearest to 0 whose lowest `bits` bits are the same."""
     half = 2 ** (bits - 1)
@@ -210,7 +216,7 @@ class Coder:
         return lambda: mine_and_theirs
 
     def _rotate(self, arrays: list[Array], coded: list[int]) -> list[Array]:
-        return [_shard_rows(rotate(_no_derivative(arrays[i]), self.noise)) for i in coded]
+        return [_shard_rows(rotate(no_derivative(arrays[i]), self.noise)) for i in coded]
 
     def _swap(
         self, arrays: list[Array], coded: list[int], blocks: list[Array], route: ArrayLike
@@ -276,10 +282,11 @@ def _shard_rows(array: Array) -> Array:
 
 
 @jax.custom_jvp
-def _no_derivative(leaf: Array) -> Array:
+def no_derivative(leaf: Array) -> Array:
+    """Returns a leaf that is about to be coded, and raises ValueError if it is differentiated."""
     return leaf
 
 
-@_no_derivative.defjvp
+@no_derivative.defjvp
 def _refuse_derivative(primals: PyTree, tangents: PyTree) -> PyTree:
     raise ValueError("an exchange with wire_bits has no derivative; use wire_dtype, which has one")

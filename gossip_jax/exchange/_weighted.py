@@ -8,6 +8,9 @@ that communicates in the round. Each contact adds one *term* to its receiver's a
 | between devices, or on routes that most workers use | `_fold`: one pass over the replicas per route |
 | within the only device, on a dense graph | `_product`: one matrix product |
 | all others within a device | `_local`: a loop over the contacts |
+
+With `wire_bits`, the loop over the contacts is used only if all workers are on one device, so that no
+replica is rotated twice.
 """
 
 import dataclasses
@@ -20,11 +23,11 @@ import numpy as np
 from jax import Array
 from jax.typing import ArrayLike
 
-from gossip_jax._base import _finite, axis, wire
+from gossip_jax._base import _buckets, _finite, axis, wire
 from gossip_jax._base._mesh import inner_axes, spec_of
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, AxisName
-from gossip_jax.exchange import _local, _product
+from gossip_jax.exchange import _lattice, _local, _product
 from gossip_jax.exchange._conditional import cond, varying
 from gossip_jax.exchange._fold import fold_received
 from gossip_jax.schedules import contacts
@@ -84,12 +87,14 @@ class WeightedSum:
         The method is `(totals, tree, round) -> totals`.
         """
         leaves = jax.tree.leaves((tree, totals))
-        if workers.num_replicas == 1 or not leaves or self.wire_bits is not None:
+        if workers.num_replicas == 1 or not leaves:
             return None
         # A worker's arrays may be sharded, as with FSDP: by the mesh, or by an axis in their types.
         is_sharded = bool(inner_axes()) or any(any(spec_of(leaf)) for leaf in leaves)
         if is_sharded or axes_of_runs(round, self.axis_name):  # other runs may use other routes
             return None
+        if self.wire_bits is not None:
+            return self._by_coded_contacts if workers.num_devices == 1 else None
         if workers.num_devices == 1 and _product.is_dense(round):
             return self._by_product
         # A loop over the contacts saves work only if few workers receive on a route. It is not used for
@@ -123,6 +128,45 @@ class WeightedSum:
         sums = _local.add_terms(widened, stacks, self._contacts(round), self._term, max_degree)
         return _cast_like(totals, [axis.own_row(stack, workers) for stack in sums])
 
+    def _by_coded_contacts(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
+        """Like `_by_contacts` for `wire_bits`, if there is only one device.
+
+        The rotation takes most of the time, and is linear. So each worker rotates its replica once,
+        sums the estimated differences of all its contacts, and rotates that sum back.
+        """
+        bits = self.wire_bits
+        assert bits is not None
+        workers = axis.bound(self.axis_name)
+        noise = _lattice.shared_noise(round.step)
+        leaves = jax.tree.leaves(tree)
+        # Coded leaves are joined, since each rotation is compiled separately.
+        kinds = [_buckets.kind_of(leaf) if _lattice.is_coded(leaf) else None for leaf in leaves]
+        buckets = _buckets.Buckets.vectors(
+            leaves, kinds, [_lattice.padded_size(leaf) for leaf in leaves]
+        )
+        messages = buckets.join(leaves)
+
+        def rotated(message: Array) -> Array:
+            if _lattice.is_coded(message):
+                return _lattice.rotate(_lattice.no_derivative(message), noise)
+            return message
+
+        def term(mine: Array, theirs: Array, weight: Array) -> Array:
+            if _lattice.is_coded(mine):
+                theirs = _lattice.estimate_difference(mine, theirs, noise, bits)
+                mine = jnp.zeros_like(theirs)
+            return self._term(mine, theirs, weight)
+
+        def rotated_back(stack: Array, message: Array) -> Array:
+            row = axis.own_row(stack, workers)
+            return _lattice.unrotate(row, noise, message.shape) if _lattice.is_coded(message) else row
+
+        stacks = self._stacked([rotated(message) for message in messages])
+        zeros = [jnp.zeros_like(wire.at_least_float32(stack)) for stack in stacks]
+        sums = _local.add_terms(zeros, stacks, self._contacts(round), term, max(round.num_routes))
+        moves = buckets.split(list(map(rotated_back, sums, messages)))
+        return _plus(totals, moves)
+
     def _by_product(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
         """Adds the terms of the edges within the only device, as one matrix product."""
         workers = axis.bound(self.axis_name)
@@ -130,10 +174,7 @@ class WeightedSum:
         sums = _product.weighted_sums(
             self._stacked(tree), edges, self._term, self.wire_dtype, self.of_differences
         )
-        widened = [wire.at_least_float32(total) for total in jax.tree.leaves(totals)]
-        rows = [axis.own_row(stack, workers) for stack in sums]
-        pairs = zip(widened, rows, strict=True)
-        return _cast_like(totals, [total + row.astype(total.dtype) for total, row in pairs])
+        return _plus(totals, [axis.own_row(stack, workers) for stack in sums])
 
     def _stacked(self, tree: PyTree) -> list[Array]:
         """Returns each leaf with a row for each worker on this device, [replicas, ...]."""
@@ -161,6 +202,13 @@ class WeightedSum:
         mine = wire.round_to(mine, self.wire_dtype)
         theirs = wire.round_to(theirs, self.wire_dtype)
         return self.add(zeros, mine, theirs, weight)
+
+
+def _plus(totals: PyTree, sums: list[Array]) -> PyTree:
+    """Adds a sum to each leaf of the totals, in float32 or wider."""
+    widened = [wire.at_least_float32(total) for total in jax.tree.leaves(totals)]
+    pairs = zip(widened, sums, strict=True)
+    return _cast_like(totals, [total + addend.astype(total.dtype) for total, addend in pairs])
 
 
 def _cast_like(totals: PyTree, sums: list[Array]) -> PyTree:

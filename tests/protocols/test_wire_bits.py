@@ -78,7 +78,8 @@ def test_pure_averaging_keeps_the_sum_and_converges(rng):
     params, schedule = replicas(rng, spread=1), jax.jit(gj.uniform_peers(W, 0.5))
     for step in range(1, 101):
         moves = jax.device_get(on_one_device()(params, schedule(gj.keys.run_key(0), step)))
-        assert np.abs(moves["kernel"].sum(axis=0, dtype=float)).max() <= 1e-6
+        rounding = 1e-6 * np.abs(moves["kernel"]).max()
+        assert np.abs(moves["kernel"].sum(axis=0, dtype=float)).max() <= rounding
         params = jax.tree.map(np.add, params, moves)
     assert np.abs(params["kernel"] - params["kernel"].mean(axis=0)).max() <= 1e-5
 
@@ -102,6 +103,23 @@ def test_a_nan_reaches_only_the_partners(rng):
         moves = np.asarray(on_one_device()(params, round)["kernel"])
         assert np.isnan(moves).any(axis=(1, 2)).tolist() == [True, True, False, False]
         assert not moves[3].any()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("platform", ["cpu", "gpu"])
+def test_many_contacts_on_one_device_give_the_sum_of_their_single_exchanges(platform, rng, monkeypatch):
+    monkeypatch.setattr(axis, "_platform", lambda: platform)
+    shapes = {"kernel": SHAPE, "other": (70, 70), "bias": (7,)}
+    params = {name: rng.normal(size=(16, *shape)).astype(np.float32) for name, shape in shapes.items()}
+    exchange = gj.place(16, "vmap").map(pulls, (0, None))
+    peers = np.array([-1] + [0] * 11 + [1, 2, -1, -1])  # worker 0 is a hub, and the last two are silent
+    singles = [
+        jax.device_get(exchange(params, gj.Round(np.where(np.arange(16) == worker, peers, -1))))
+        for worker in range(1, 14)
+    ]
+    for name, moves in jax.device_get(exchange(params, gj.Round(peers))).items():
+        np.testing.assert_allclose(moves, sum(single[name] for single in singles), atol=2e-5)
+        assert not moves[14:].any()
 
 
 def sharded_mesh(axis_type):
