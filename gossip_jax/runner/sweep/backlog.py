@@ -281,7 +281,7 @@ class Backlog:
     def label(self, runs: Sequence[PlannedRun]) -> str:
         """Names a run, or a group by its first run."""
         first = runs[0]
-        name = f"{first.label}{first.choice} seed {first.seed}"
+        name = f"{first.short_label}{first.choice} seed {first.seed}"
         folders = {table.group for table in self._tables}
         if len(folders) > 1:  # Tables in different folders may have equal labels.
             name = f"{first.group} {name}"
@@ -317,7 +317,9 @@ class Backlog:
                         "the data has no validation set, and its test set must not choose among tuned "
                         "values: give it one, as in Dataset(validation=...)"
                     )
-                warnings += [f"{row_runs[-1].label}: {warning}" for warning in advice.warnings(setup)]
+                warnings += [
+                    f"{row_runs[-1].short_label}: {warning}" for warning in advice.warnings(setup)
+                ]
                 kind = run_groups.kind_of(setup), run_groups.default_size(setup)
                 for run in row_runs:
                     self.kinds[run.key] = kind

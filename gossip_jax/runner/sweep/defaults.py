@@ -127,7 +127,7 @@ def unequal_defaults(runs: Sequence[tuple[Row, Mapping[str, Any]]]) -> str:
         for name in outer.open_defaults(config):
             if name in stored and not config["init_from"]:
                 compared.append((name, ""))  # The outer optimizer is compared across all tasks.
-        label = row.label
+        label = row.short_label
         if "period" in dict(row.grid):
             label += f" with period {config['period']}"
         for name, task in compared:

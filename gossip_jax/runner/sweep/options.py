@@ -258,9 +258,15 @@ class SweepOptions:
         config = Resolved.unchecked(
             config, keep_steps=keep_steps, init_folders=self.folders_of(table, row)
         )
-        label = escaping.one_line(row.label)
         return PlannedRun(
-            label, table.group, name, config, choice, tuple(old_names), is_parent=bool(branches)
+            label=escaping.one_line(row.label),
+            group=table.group,
+            name=name,
+            config=config,
+            choice=choice,
+            old_names=tuple(old_names),
+            is_parent=bool(branches),
+            short_label=escaping.one_line(row.short_label),
         )
 
     def folders_of(self, table: Table, row: Row) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ class PlannedRun(NamedTuple):
     old_names: tuple[str, ...] = ()  # other folders that may hold its record
     parent_record: Path | None = None  # the record of the run in its table that it starts from
     is_parent: bool = False  # whether other rows start from it
+    short_label: str = ""  # the method and the size of its row, for progress messages
 
     @property
     def seed(self) -> int:

@@ -392,7 +392,7 @@ def with_warnings(rows: Sequence[Row], shared: Settings, given: Mapping[str, Set
     warned_rows: list[Row] = []
     for row in rows:
         warnings = _warnings(row.config, shared, row_settings[row.label], ignored[row.label])
-        labelled = [f"{escaping.one_line(row.label)}: {warning}" for warning in warnings]
+        labelled = [f"{escaping.one_line(row.short_label)}: {warning}" for warning in warnings]
         warned_rows.append(dataclasses.replace(row, warnings=(*common_warnings, *labelled)))
     return warned_rows
 

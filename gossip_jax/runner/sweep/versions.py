@@ -108,7 +108,7 @@ class Matcher:
             starts = [start for run in runs for start in run.provenance]
             for text in (note, describe_kept(earlier_defaults, config, starts)):
                 if text:
-                    labels_by_note.setdefault(text, []).append(row.label)
+                    labels_by_note.setdefault(text, []).append(row.short_label)
         for text, noted_labels in labels_by_note.items():
             if len(rows) > 1 and len(noted_labels) == len(rows):
                 self.warnings.append(f"all rows: {text}")

@@ -58,6 +58,18 @@ def test_rows_with_different_default_outer_optimizers_are_refused(length, option
 
 
 @slow
+def test_progress_lines_name_the_method_and_size_and_a_callback_gets_the_label(tmp_path, capsys):
+    size = {"name": "small", "steps": 2, "learning_rate": 0.1}
+    table = {"title": "study", "expand": {"size": [size]}, "rows": {"A": ALONE}}
+    labels = set()
+    runner.table(table, PLAIN, out=tmp_path, backend="vmap", callback=lambda _, row: labels.add(row))
+    shown = capsys.readouterr().out
+    assert "A, small seed 0" in shown
+    assert "steps = 2" not in shown
+    assert labels == {"A, steps = 2, learning_rate = 0.1"}
+
+
+@slow
 def test_a_run_names_its_outer_optimizer(tmp_path, capsys):
     settings = ALONE | {"protocol": "diloco", "period": 4, "epochs": 1}
     runner.train(PLAIN, runner.Config(out=tmp_path, backend="vmap", **settings))
