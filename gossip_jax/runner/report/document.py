@@ -183,17 +183,18 @@ def chart(x: Axis, y: Axis, panels: Iterable[Panel], note: str = "", shares_x: b
 
 
 def _placed_on_axes(series: Series, x: Axis, y: Axis) -> Series:
-    """Adds a remark if the y axis hides a part of a series, and gives a horizontal line its ends."""
+    """Adds a remark if an axis hides a part of a series, and gives a horizontal line its ends."""
     low, high = cast(tuple[float, float], y.limits)
     values = [value for value in series.y if math.isfinite(value)]
     outside = [value for value in values if not low <= value <= high]
     are_zeros = all(value == 0 for value in outside)  # A logarithmic axis cannot show zeros.
     remarks = series.remarks
-    # A line that leaves the axis gets a remark only if it also ends outside.
     if outside and len(outside) == len(values):
         remarks += ("always 0" if are_zeros else "off the scale",)
-    elif outside and (series.is_points or values[-1] in outside) and PARTLY_SHOWN not in remarks:
+    elif outside and PARTLY_SHOWN not in remarks:
         remarks += ("reaches 0" if are_zeros else PARTLY_SHOWN,)
+    if x.is_log and 0 in series.x:  # as for the bytes before the first exchange
+        remarks += ("starts off the scale",)
     lower_edge, upper_edge = series.band
     if y.is_log:  # An edge of 0 or less cannot be drawn, so the band extends to the axis's bottom.
         lower_edge = tuple(

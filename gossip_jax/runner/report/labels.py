@@ -190,8 +190,13 @@ def seeds_in_words(rows: Iterable[RowRuns]) -> str:
 
 
 def lengths(rows: Iterable[RowRuns]) -> str:
-    """Names the lengths of rows, such as "100 steps or 200 steps"."""
-    return " or ".join(dict.fromkeys(str(runs.length) for runs in rows))
+    """Names the lengths of rows, such as "100 steps or 200 steps", or "100 to 400 steps" for more."""
+    distinct = list(dict.fromkeys(runs.length for runs in rows))
+    kinds = {(length.amount[1], length.train_examples) for length in distinct}
+    if len(distinct) <= 2 or len(kinds) > 1:
+        return " or ".join(str(length) for length in distinct)
+    shortest, *_, longest = sorted(distinct, key=lambda length: length.amount)
+    return f"{shortest.amount[0]:,} to {longest}"
 
 
 def listed(table: Table, rows: Iterable[Row]) -> str:

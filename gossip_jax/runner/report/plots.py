@@ -100,14 +100,14 @@ def plot(
     setting = "" if x in _PROGRESS else _full_setting_name(rows, x)
     is_tuned = any(len(runs.trials_along(setting)) > 1 for runs in rows)
     is_test = x == "share" or (bool(setting) and not is_tuned)
-    quantity = _find_quantity(
-        rows, y or rows[0].table.metric.name, of, "test" if is_test else "validation"
-    )
+    table = rows[0].table
+    split = "test" if is_test else "validation"
+    default_of = table.chosen_by if is_tuned else rows[0].main_score
+    quantity = _find_quantity(rows, y or table.metric.name, of, split, default_of)
     if band not in (None, *get_args(Band)) or (band == "workers" and not quantity.metric):
         raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
     if yscale not in (None, *get_args(Scale)):
         raise ValueError(f"yscale must be linear, log or None; got {yscale!r}")
-    table = rows[0].table
 
     # Select the rows that can be drawn, and note why the others cannot.
     omitted = dict(left_out or {})
@@ -142,7 +142,7 @@ def plot(
         note += ", cut at the lowest seed"
 
     # Arrange the curves in panels.
-    y_axis = _y_axis(curves, quantity, yscale, may_skip_start=not is_points and not x_axis.is_log)
+    y_axis = _y_axis(curves, quantity, yscale)
     free = _free_settings(curves, setting, is_points)
     if table.sizes:
         panels = _panels_of_sizes(curves, setting, free, in_panels)
@@ -156,7 +156,7 @@ def plot(
         if absent
     ]
     warnings.extend(timing_warnings)
-    remarks = list(warnings)
+    remarks = [*warnings, *_remarks_on_hidden_rows(curves, y_axis)]
     if link is not None:
         computing_text = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
         remarks.append(
@@ -172,11 +172,41 @@ def plot(
         remarks.append("After a seed has ended early, its curve is the mean of the others")
     if not all(runs.has_standard_data for runs in rows):
         remarks.append("These are not the standard images")
-    subject = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {x_axis.label}"
+    y_name = _with_scale(y_axis)
+    subject = f"{y_name[0].upper()}{y_name[1:]}, against {_with_scale(x_axis)}"
     source = ". ".join([f"{table.title}; {labels.lengths(rows)}", *remarks])
     caption = ". ".join([f"{subject}; {note.rstrip('.')}", *remarks])
     shares_x = bool(setting) or not table.sizes  # Sizes may train for very different lengths.
     return Figure(chart(x_axis, y_axis, panels, note, shares_x), caption, source, tuple(warnings))
+
+
+def _with_scale(axis: Axis) -> str:
+    """Names an axis in a caption."""
+    return f"{axis.label} (log scale)" if axis.is_log else axis.label
+
+
+def _remarks_on_hidden_rows(curves: Sequence[_Curve], y_axis: Axis) -> list[str]:
+    """Names the rows that are in the legend but have no value within the y axis, with the reasons."""
+    low, high = y_axis.limits
+    if low is None or high is None:  # The axis will be fitted to all values.
+        low, high = -math.inf, math.inf
+    rows_by_reason: dict[str, list[Row]] = {}
+    for row_curves in grouped(curves, lambda curve: curve.runs.row.label).values():
+        means = _finite([curve.y[0] for curve in row_curves])
+        if not len(means):
+            reason = "they have no finite value"
+        elif y_axis.is_log and not means.any():
+            reason = "they are 0 at every point and the scale is logarithmic"
+        elif not any(low <= mean <= high for mean in means):
+            reason = "they are off the scale"
+        else:
+            continue
+        rows_by_reason.setdefault(reason, []).append(row_curves[0].runs.row)
+    table = curves[0].runs.table
+    return [
+        f"Not visible, since {reason}: {labels.listed(table, rows)}"
+        for reason, rows in rows_by_reason.items()
+    ]
 
 
 def _rows_not_among(rows: Sequence[RowRuns], kept: Sequence[RowRuns]) -> list[Row]:
@@ -223,10 +253,13 @@ def _full_setting_name(rows: Sequence[RowRuns], x: str) -> str:
     return matches[0]
 
 
-def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Quantity:
+def _find_quantity(
+    rows: Sequence[RowRuns], y: str, of: str | None, split: str, default_of: str
+) -> _Quantity:
     """Returns the quantity that `y` names: a score, or any other recorded number.
 
     A score is taken from `split`, "validation" or "test", unless `y` starts with the name of a split.
+    It is that of `default_of` if `of` is None.
     """
     records = [record for runs in rows for record in runs.records]
     metrics = {metric.name: metric for metric in (*rows[0].config.task.metrics, rows[0].table.metric)}
@@ -235,7 +268,7 @@ def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) 
         for name, metric in metrics.items():
             scores[prefix + name] = prefix_split, metric
     if y in scores:
-        return _score_quantity(rows, *scores[y], of)
+        return _score_quantity(rows, *scores[y], of, default_of)
 
     validation_values: dict[str, Any] = {}
     result_values: dict[str, Any] = {}
@@ -256,7 +289,9 @@ def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) 
     return _Quantity(y.replace("_", " "), read, is_final=y not in validation_values)
 
 
-def _score_quantity(rows: Sequence[RowRuns], split: str, metric: Metric, of: str | None) -> _Quantity:
+def _score_quantity(
+    rows: Sequence[RowRuns], split: str, metric: Metric, of: str | None, default_of: str
+) -> _Quantity:
     """Returns a "validation" or "test" score. `of` is a key of `SCORES`, and says whose score it is.
 
     Raises:
@@ -274,8 +309,7 @@ def _score_quantity(rows: Sequence[RowRuns], split: str, metric: Metric, of: str
         for record in runs.records:
             recorded.intersection_update(record.metrics[0].flat())
     available = [name for name in SCORES if split == "test" or validation_keys[name] in recorded]
-    default = rows[0].main_score if rows[0].main_score in available else "mean"
-    score_key = of or default
+    score_key = of or (default_of if default_of in available else "mean")
     if score_key not in available:
         raise ValueError(
             f"these runs have their {split} scores of {', '.join(available)}; got of={of!r}"
@@ -312,17 +346,17 @@ def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[
     volume = plotted_volume(rows)
     if link is not None:
         latency = f", {link.latency_ms:g} ms" if link.latency_ms else ""
-        axis = Axis(f"estimated seconds behind {link.mbit:,g} Mbit/s{latency} (log scale)", is_log=True)
+        axis = Axis(f"estimated seconds behind {link.mbit:,g} Mbit/s{latency}", is_log=True)
         return axis, lambda runs, values: _seconds_behind(link, runs.config, values)
     if x == "examples":
         return Axis("examples of all workers"), _examples
     if x == "units":
         return Axis("units of the task's count"), lambda _, values: values.get("units", math.nan)
     if x == "share":
-        axis = Axis(f"bytes {volume.word}, in % of All-reduce's (log scale)", is_log=True)
+        axis = Axis(f"bytes {volume.word}, in % of All-reduce's", is_log=True)
         return axis, lambda runs, _: 100 * volume.share(runs)
     if x == "bytes":
-        axis = Axis(f"MB {volume.word} by a worker (log scale)", is_log=True)
+        axis = Axis(f"MB {volume.word} by a worker", is_log=True)
         return axis, lambda _, values: values.get(volume.key, math.nan) / 1e6
     key = {"steps": "updates", "epochs": "epoch", "seconds": "seconds"}[x]
     return Axis("seconds of training" if x == "seconds" else x), lambda _, values: values[key]
@@ -394,8 +428,6 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
     is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
     if divides_by_period:
         label += ", or 1 / period τ"
-    if is_log:
-        label += " (log scale)"
     ticks = _setting_ticks(name, [number for number in numbers if number >= least], is_log)
     return Axis(label, is_log, ticks=ticks), number_of
 
@@ -747,16 +779,13 @@ def _band_note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> 
     return f"{mean}; {shapes}: {meanings[band or 'seeds']}"
 
 
-def _y_axis(
-    curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None, may_skip_start: bool
-) -> Axis:
+def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None) -> Axis:
     """Returns the y axis, with limits that fit the curves.
 
     By default, it is logarithmic for a consensus distance, and for values that span over two decades,
     unless they are accuracies or some are negative.
 
-    A row that has blown up does not count, unless all have. With `may_skip_start`, a linear axis of a
-    score ignores the first fifth of training, in which all runs are far from their final scores.
+    A row that has blown up does not count, unless all have.
 
     Raises:
       ValueError: a logarithmic axis is asked for, and no value is positive.
@@ -780,11 +809,8 @@ def _y_axis(
         return Axis(quantity.label, is_log=True, limits=(low, min(high, ceiling)))
     if metric is not None:
         curves = _without_outliers(curves, metric)
-    fitted: list[np.ndarray] = []
-    for curve in curves:
-        start = (curve.y.shape[1] - 1) // 5 if may_skip_start and metric is not None else 0
-        fitted.append(curve.y[:, start:])
-    values = _finite([*fitted, np.array([curve.published for curve in curves])])
+    published = np.array([curve.published for curve in curves])
+    values = _finite([*(curve.y for curve in curves), published])
     if not len(values):
         return Axis(quantity.label)
     margin = _MARGIN * (np.ptp(values) or abs(values[0]) or 1)

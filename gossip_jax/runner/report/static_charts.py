@@ -12,16 +12,19 @@ import math
 import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import matplotlib.figure
 import matplotlib.style
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
 from matplotlib.font_manager import FontProperties
 from matplotlib.layout_engine import ConstrainedLayoutEngine, TightLayoutEngine
+from matplotlib.lines import Line2D
+from matplotlib.path import Path as Outline
 from matplotlib.ticker import NullLocator
-from matplotlib.transforms import Affine2D, Bbox, Transform, offset_copy
+from matplotlib.transforms import Bbox, offset_copy
 
 from gossip_jax.runner.report import legends
 from gossip_jax.runner.report.document import (
@@ -29,14 +32,13 @@ from gossip_jax.runner.report.document import (
     Chart,
     Figure,
     Heatmaps,
-    Numbers,
     Panel,
     Series,
 )
 from gossip_jax.runner.storage.pictures import plot_shards
 from gossip_jax.runner.util import escaping, ownership
 
-_REVISION = 3
+_REVISION = 4
 """Raise it when charts are drawn differently, so that existing PNG files are replaced."""
 
 _DIGEST_KEY = "gossip_jax chart"
@@ -57,10 +59,20 @@ _PANEL_HEIGHT = 2.3
 _MOST_NARROW_LINES = 9  # a panel with a longer legend gets the page's width
 _PANELS_IN_A_ROW = {1: 1, 2: 2, 3: 3, 4: 2, 5: 3, 6: 3}  # by the total number of panels
 _PAD = 3  # around texts, in points
-_NOTE_PLACES = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1.1, 0), (-1.1, 0), (0, 1.3), (0, -1.3)])
+_PANEL_GAP = 0.06  # as a share of the figure's width; it parts the tick labels of adjacent panels
+_NOTE_DIRECTIONS = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1, 0), (-1, 0), (0, 1), (0, -1)])
 """The directions from a point in which its note may stand."""
-_OBSTACLE_WEIGHT = 50
-"""The cost of a note that covers the legend or another note. Covering a sample of a line costs 1."""
+_NOTE_GAPS = (4, 10, 18)
+"""The distances from a point to its note, in points. Beyond the first, a thin line joins the two."""
+_NEARBY = 25  # Equal notes whose points are closer than this, in points, are printed once.
+
+
+class _NotePlace(NamedTuple):
+    """A place in which a note may stand."""
+
+    point: np.ndarray  # the point that it belongs to, in pixels
+    gap: int  # one of _NOTE_GAPS
+    box: Bbox  # in pixels
 
 
 def write_png(figure: Figure, path: Path) -> None:
@@ -138,7 +150,9 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     footer_height = _add_legend_and_source(drawn, listed, chart.note, source)
     drawn.set_size_inches(width, height + footer_height)
     footer_share = footer_height / (height + footer_height)
-    drawn.set_layout_engine("constrained", rect=(0, footer_share, 1, 1 - footer_share))
+    drawn.set_layout_engine(
+        "constrained", rect=(0, footer_share, 1, 1 - footer_share), wspace=_PANEL_GAP
+    )
     _lay_out(drawn)
     _separate_ticks(drawn, drawn.axes)
     for axes, panel in zip(drawn.axes, chart.panels, strict=True):
@@ -212,15 +226,12 @@ def _put_legend_inside(axes: Axes, listed: Sequence[legends.Entry], notes: Seque
     legend.set_in_layout(False)
     box = legend.get_window_extent()
     padded_box = box.padded(_PAD * axes.figure.dpi / _POINTS)
-    lines = (line.get_transform().transform_path(line.get_path()) for line in axes.lines)
-    bands = (
-        axes.transData.transform_path(path) for band in axes.collections for path in band.get_paths()
-    )
-    is_free = (
-        axes.bbox.count_contains(box.corners()) == len(box.corners())
-        and not any(path.intersects_bbox(padded_box, filled=False) for path in lines)
-        and not any(path.intersects_bbox(padded_box, filled=len(path) > 2) for path in bands)
-    )
+    lines = [_in_pixels(line) for line in axes.lines]
+    is_free = _contains(axes.bbox, box) and not _count_crossings(padded_box, lines)
+    for band in axes.collections:
+        for path in band.get_paths():
+            if axes.transData.transform_path(path).intersects_bbox(padded_box, filled=len(path) > 2):
+                is_free = False
     if not is_free:
         legend.remove()
     return is_free
@@ -373,55 +384,79 @@ def _draw_series(axes: Axes, series: Series, number: int, count: int) -> None:
 
 
 def _annotate(axes: Axes, panel: Panel) -> None:
-    """Puts each note beside its point, where it covers the least. Equal notes nearby are shown once."""
-    if not any(note for series in panel.series for note in series.notes):
+    """Puts each note as near to its point as it can be without touching a line or another text."""
+    notes = _notes_with_points(axes, panel)
+    if not notes:
         return
-    to_points = axes.transData + axes.figure.dpi_scale_trans.inverted() + Affine2D().scale(_POINTS)
-    obstacles: list[Bbox] = []
-    for series in panel.series:
-        obstacles.extend(_boxes_along(series, to_points))
+    pixels_per_point = axes.figure.dpi / _POINTS
+    lines = [_in_pixels(line) for line in axes.lines if line.get_linestyle() != "None"]
+    for bars in axes.collections:
+        if isinstance(bars, LineCollection):
+            lines.extend(axes.transData.transform_path(path) for path in bars.get_paths())
+    markers: list[Bbox] = []  # The caps of error bars are markers too.
+    for line in axes.lines:
+        for centre in axes.transData.transform(line.get_xydata()):
+            if np.isfinite(centre).all():
+                markers.append(Bbox([centre, centre]).padded(2 * pixels_per_point))
     legend = axes.get_legend()
-    if legend is not None:
-        pixels_to_points = Affine2D().scale(_POINTS / axes.figure.dpi)
-        obstacles.extend([legend.get_window_extent().transformed(pixels_to_points)] * _OBSTACLE_WEIGHT)
-    frame = axes.viewLim.transformed(to_points)
+    texts = [] if legend is None else [legend.get_window_extent()]
 
-    def cost(box: Bbox) -> int:
-        """Returns a number that is lower if a note there covers less, and lies within the axes."""
-        return box.count_overlaps(obstacles) - _OBSTACLE_WEIGHT * frame.count_contains(box.corners())
+    def cost(place: _NotePlace) -> tuple[int, int, int]:
+        """Returns what is wrong with a place, beginning with the worst."""
+        box = place.box.padded(pixels_per_point)
+        hidden = box.count_overlaps(texts) + (not _contains(axes.bbox, place.box))
+        return hidden, _count_crossings(box, lines) + box.count_overlaps(markers), place.gap
 
-    placed_notes: list[tuple[str, np.ndarray]] = []
+    for note, points in notes:
+        printed = axes.text(0, 0, note, size=_SMALL_FONT_SIZE, transform=axes.transAxes)
+        half_size = printed.get_window_extent().size / 2
+        printed.remove()
+        places: list[_NotePlace] = []
+        for gap, point, direction in itertools.product(_NOTE_GAPS, points, _NOTE_DIRECTIONS):
+            centre = point + direction * (half_size + gap * pixels_per_point)
+            places.append(_NotePlace(point, gap, Bbox([centre - half_size, centre + half_size])))
+        place = min(places, key=cost)
+        leader = {"arrowstyle": "-", "color": "0.4", "linewidth": 0.4, "shrinkA": 0, "shrinkB": 3}
+        printed = axes.annotate(
+            note,
+            axes.transData.inverted().transform(place.point),
+            xytext=(place.box.p0 + half_size - place.point) / pixels_per_point,
+            textcoords="offset points",
+            arrowprops=None if place.gap == _NOTE_GAPS[0] else leader,
+            ha="center",
+            va="center",
+            size=_SMALL_FONT_SIZE,
+            color="0.15",
+        )
+        printed.set_in_layout(False)
+        texts.append(place.box)
+
+
+def _notes_with_points(axes: Axes, panel: Panel) -> list[tuple[str, list[np.ndarray]]]:
+    """Returns each note to print, with the nearby points within the axes that have it, in pixels."""
+    nearby_pixels = _NEARBY * axes.figure.dpi / _POINTS
+    notes: list[tuple[str, list[np.ndarray]]] = []
     for series in panel.series:
         for note, x, y in zip(series.notes, series.x, series.y, strict=False):
-            anchor = to_points.transform([x, y])
-            if not note or not frame.contains(*anchor):
+            point = axes.transData.transform([x, y])
+            if not note or not axes.bbox.contains(*point):
                 continue
-            if any(note == text and math.dist(anchor, other) < 25 for text, other in placed_notes):
-                continue
-            half_size = np.array([0.29 * len(note), 0.5]) * _SMALL_FONT_SIZE  # an estimate, in points
-            centres = anchor + _NOTE_PLACES * (half_size + 4)
-            box = min((Bbox([centre - half_size, centre + half_size]) for centre in centres), key=cost)
-            offset = box.p0 + half_size - anchor
-            placement = {"xytext": offset, "textcoords": "offset points", "ha": "center"}
-            printed = axes.annotate(
-                note, (x, y), va="center", size=_SMALL_FONT_SIZE, color="0.15", **placement
-            )
-            printed.set_in_layout(False)
-            obstacles.extend([box] * _OBSTACLE_WEIGHT)
-            placed_notes.append((note, anchor))
+            for text, points in notes:
+                if text == note and math.dist(point, points[0]) < nearby_pixels:
+                    points.append(point)
+                    break
+            else:
+                notes.append((note, [point]))
+    return notes
 
 
-def _boxes_along(series: Series, to_points: Transform) -> list[Bbox]:
-    """Returns small boxes that cover a series' markers, line and error bars, in points."""
+def _in_pixels(line: Line2D) -> Outline:
+    return line.get_transform().transform_path(line.get_path())
 
-    def positions(y: Numbers) -> np.ndarray:
-        pairs = list(zip(series.x, y, strict=False))
-        return to_points.transform(pairs or np.empty((0, 2)))
 
-    points = positions(series.y)
-    segments = [(points, points), (points[:-1], points[1:])]  # the markers, and the line between them
-    if series.is_points:
-        below, above = series.band
-        segments.append((positions(below), positions(above)))
-    samples = np.concatenate([np.linspace(start, end, 20).reshape(-1, 2) for start, end in segments])
-    return [Bbox([sample - 1, sample + 1]) for sample in samples if np.isfinite(sample).all()]
+def _count_crossings(box: Bbox, lines: Sequence[Outline]) -> int:
+    return sum(line.intersects_bbox(box, filled=False) for line in lines)
+
+
+def _contains(frame: Bbox, box: Bbox) -> bool:
+    return frame.count_contains(box.corners()) == len(box.corners())

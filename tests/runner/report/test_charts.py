@@ -6,6 +6,8 @@ import math
 import numpy as np
 import plotly.graph_objects as go
 import pytest
+from matplotlib.path import Path
+from matplotlib.text import Text
 
 from gossip_jax.runner.report import html_page, static_charts
 from gossip_jax.runner.report.document import Axis, Figure, Heatmaps, Panel, Series, chart
@@ -42,6 +44,46 @@ def test_degenerate_data_get_a_finite_range(y, is_log):
     series = Series("a", range(len(y)), y, "red")
     low, high = chart(Axis("x"), Axis("y", is_log), [Panel("", [series])]).y.limits
     assert (0 if is_log else -math.inf) < low < high < math.inf
+
+
+@pytest.mark.parametrize(
+    ("x", "y", "remark"),
+    [
+        ([1, 2, 3], [9, 2, 1], "partly off the scale"),
+        ([1, 2, 3], [2, 9, 1], "partly off the scale"),
+        ([0, 2, 3], [3, 2, 1], "starts off the scale"),
+    ],
+)
+def test_the_legend_says_if_an_axis_hides_any_part_of_a_curve(x, y, remark):
+    panels = [Panel("", [Series("a", x, y, "red")])]
+    (panel,) = chart(Axis("x", is_log=True), Axis("y", limits=(0, 4)), panels).panels
+    assert panel.series[0].remarks == (remark,)
+
+
+def test_no_line_runs_through_a_note():
+    """Two lines are close together and a third is beside them, as in the scaling study."""
+    widths = ("width = 8", "width = 16", "width = 32")
+    points = [
+        ([1.28, 6.23, 34.6], [2.474, 2.220, 1.798]),
+        ([0.255, 1.25, 6.91], [2.574, 2.327, 1.915]),
+        ([0.255, 1.25, 6.91], [2.489, 2.259, 1.849]),
+    ]
+    series = []
+    for number, (x, y) in enumerate(points):
+        band = np.array(y) - 0.04, np.array(y) + 0.04
+        series.append(
+            Series(f"M{number}", x, y, "red", marker="o", band=band, is_points=True, notes=widths)
+        )
+    figure = Figure(chart(Axis("MB", is_log=True), Axis("loss"), [Panel("", series)]), "")
+    (axes,) = static_charts.draw(figure).axes
+    assert sorted(text.get_text() for text in axes.texts) == sorted(widths * 2)
+    for text in axes.texts:
+        text.update_positions(None)
+        box = Text.get_window_extent(text)  # without its line to the point
+        assert axes.bbox.count_contains(box.corners()) == 4
+        for x, y in points:
+            path = Path(axes.transData.transform(np.transpose([x, y])))
+            assert not path.intersects_bbox(box, filled=False), text
 
 
 def test_matplotlib_draws_each_series_and_names_it():

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from experiments import tables
-from gossip_jax.runner.report import build, labels
+from gossip_jax.runner.report import build, labels, static_charts
 from gossip_jax.runner.report.document import Series
 from gossip_jax.runner.report.plots import Link, plot
 from gossip_jax.runner.report.results import Results
@@ -83,7 +83,7 @@ def test_the_seconds_behind_a_link_add_the_transfers_that_overlap_does_not_hide(
     assert series_of(rows, link=Link(1e9))["C"].x == (8,)
     (figure,) = TableResults(Results(tmp_path, [rows[0].table])).plot(link_mbit=1000, latency_ms=2)
     label = figure.axes[0].get_xlabel().replace("\n", " ")
-    assert label == "estimated seconds behind 1,000 Mbit/s, 2 ms (log scale)"
+    assert label == "estimated seconds behind 1,000 Mbit/s, 2 ms"
 
 
 def test_examples_that_an_earlier_release_did_not_count_are_not_guessed(tmp_path):
@@ -166,6 +166,32 @@ def test_a_tuned_setting_shows_validation_scores_at_the_best_values_of_the_other
     found = [series_of(again(tmp_path, rows), x)["A"] for x in ("learning_rate", "b2")]
     assert [one.x for one in found] == [(0.1, 0.2), (0.5, 0.9)]
     assert sorted(one.y for one in found) == [(41, 43), (42, 43)]
+
+
+def test_a_tuned_setting_shows_the_score_by_which_it_was_chosen(tmp_path):
+    text = "chosen_by = 'aggregate'\n[settings]\nepochs = 1\nlearning_rate = [0.1, 0.2]\n[rows]\nA = {}"
+    table = parse_table("t", text)
+    write_choices(tmp_path, table, *table.rows)
+    assert series_of(Results(tmp_path, [table]).of(table), "learning_rate")["A"].y == (-50, -51)
+
+
+def test_the_y_axis_includes_the_start_of_each_curve(found):
+    chart = plot(found.of_length(MNIST, Length(100))).chart
+    assert chart.y.limits[0] < min(series.y[0] for panel in chart.panels for series in panel.series)
+
+
+def test_the_label_of_a_share_of_bytes_fits_a_column_and_the_caption_gives_its_scale(seeded):
+    figure = plot(seeded, "share")
+    assert "\n" not in static_charts.draw(figure).axes[0].get_xlabel()
+    assert "All-reduce's (log scale)" in figure.caption
+
+
+def test_a_caption_names_a_row_that_a_logarithmic_axis_cannot_show(seeded):
+    record = seeded[0].records[0]
+    metrics = (record.metrics[0]._replace(consensus_distance=0.0),)
+    equal = dataclasses.replace(seeded[0], records=(dataclasses.replace(record, metrics=metrics),))
+    figure = plot([equal, seeded[1]], y="consensus_distance")
+    assert figure.caption.endswith("they are 0 at every point and the scale is logarithmic: A")
 
 
 def test_expanded_rows_are_one_line_under_their_own_name(tmp_path):
@@ -268,6 +294,7 @@ def test_only_a_collapsed_run_is_off_the_axis(x, accuracy, is_far, tmp_path):
     write_run(tmp_path, rows[2].table, rows[2].row, 0.905)
     write_run(tmp_path, rows[3].table, rows[3].row, accuracy)
     assert ("D (off the scale)" in series_of(again(tmp_path, rows), x)) == is_far
+    assert plot(again(tmp_path, rows), x).caption.endswith("they are off the scale: D") == is_far
 
 
 def test_rows_that_differ_in_more_than_x_are_not_connected(tmp_path):
