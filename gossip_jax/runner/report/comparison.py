@@ -7,8 +7,9 @@ such as "aggregate" for the mean replica.
 """
 
 import dataclasses
+import itertools
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -68,6 +69,9 @@ _MARKS = {
 _DIVERGED = "diverged"
 _VOLUMES_NOTE = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
 _ROUNDING = 1e-12  # scores that differ by a smaller share count as equal
+# A table's numbers are printed without exponents if they lie in this range, and within this ratio.
+_PLAIN_RANGE = (1e-3, 1e6)
+_PLAIN_RATIO = 1000
 
 
 def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
@@ -130,7 +134,8 @@ def overview(results: Results) -> list[Grid]:
 def show(console: Console, results: Results) -> None:
     """Prints the `overview`."""
     for grid in overview(results):
-        console.print(grid.rich(console.width))
+        console.print()
+        grid.show(console)
 
 
 @np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
@@ -182,7 +187,7 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
     table = rows[0].table
     of = rows[0].main_score
     edited_labels = _with_edited_code(rows)
-    metric = _with_one_notation(table.metric, [runs.scores(of) for runs in rows])
+    metric = metric_for_scores(rows)
     cells = [(row, _DIVERGED) for row, _ in stopped]
     for runs in rows:
         marks = _marks(runs, edited_labels)
@@ -202,17 +207,36 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
     return _methods_by_sizes(table, title, cells, note, best)
 
 
-def _with_one_notation(metric: Metric, scores: Sequence[np.ndarray]) -> Metric:
-    """Returns the metric, set to print all scores with an exponent if some row's mean needs one.
+def metric_for_scores(rows: Sequence[RowRuns]) -> Metric:
+    """Returns the table's metric, with the format in which all tables print these rows' test scores."""
+    means: list[float] = []
+    for runs in rows:
+        if runs.survivors:
+            means.extend(runs.scores(of).mean() for of in (runs.main_score, "aggregate"))
+    return _with_one_format(rows[0].table.metric, means, digits=4)
 
-    A metric whose `report_format` is not the default is returned unchanged.
+
+def _with_one_format(metric: Metric, values: Iterable[float], digits: int) -> Metric:
+    """Returns the metric, set to print all values with the same decimals, or all with an exponent.
+
+    Without exponents, the largest value has at least `digits` significant digits, and the smallest at
+    most one fewer. A share and a metric with its own `report_format` have one format already.
     """
-    is_automatic = metric.report_format == Metric.report_format
-    if is_automatic and any(
-        "e" in metric.in_report(row_scores.mean()) for row_scores in scores if len(row_scores)
-    ):
+    magnitudes = [abs(value) for value in values if value and math.isfinite(value)]
+    if metric.is_share or metric.report_format != Metric.report_format or not magnitudes:
+        return metric
+    smallest = min(magnitudes)
+    largest = max(magnitudes)
+    low, high = _PLAIN_RANGE
+    if smallest < low or largest >= high or largest > _PLAIN_RATIO * smallest:
         return dataclasses.replace(metric, report_format=".2e")
-    return metric
+    decimals = max(_decimals_for(largest, digits), _decimals_for(smallest, digits - 1))
+    return dataclasses.replace(metric, report_format=f".{decimals}f")
+
+
+def _decimals_for(magnitude: float, digits: int) -> int:
+    """Returns the decimals with which a positive number has this many significant digits."""
+    return max(digits - 1 - math.floor(math.log10(magnitude)), 0)
 
 
 def _best(rows: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
@@ -291,7 +315,7 @@ def _summary(
     they diverged, each with its number of seeds.
     """
     table = rows[0].table
-    metric = table.metric
+    metric = metric_for_scores(rows)
     byte_counts = volumes(rows)
     edited_labels = _with_edited_code(rows)
     published: list[str] = []  # the keys of SCORES for which some row has a published score
@@ -319,7 +343,7 @@ def _summary(
         else:
             amount, unit = runs.length.amount
             subset = f" × {runs.length.train_examples:,}" if runs.length.train_examples else ""
-            yield f"{unit}s", f"{amount}{subset}{provisional}"
+            yield f"{unit}s", f"{amount:,}{subset}{provisional}"
         if has_unequal_data and units != {"examples"}:
             examples = examples_trained[runs.row.label]
             yield "examples", f"{examples:,}" if examples else UNKNOWN
@@ -334,10 +358,10 @@ def _summary(
             if of in published:
                 is_comparable = theirs is not None and runs.is_full and not runs.diverged_seeds
                 yield f"{name}: {publisher}", _published_text(table, runs.row, of)
-                yield "ours", score_text(runs, of)
+                yield "ours", score_text(runs, of, metric)
                 yield "difference", metric.difference(ours.mean() - theirs) if is_comparable else ""
             elif of in (runs.main_score, "aggregate"):
-                yield name, score_text(runs, of)
+                yield name, score_text(runs, of, metric)
         for volume in byte_counts:
             heading = f"bytes {volume.word}" if len(byte_counts) > 1 else "bytes"
             yield heading, percent(volume.share(runs))
@@ -369,7 +393,7 @@ def _summary(
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
-    metric = rows[0].table.metric
+    metric = metric_for_scores(rows)
     byte_counts = volumes(rows)
     scores = ("rank0", "aggregate", "mean", "worst")
 
@@ -394,7 +418,7 @@ def details(rows: Sequence[RowRuns]) -> Grid:
         return {
             "row": runs.row.short_label,
             "n": seed_count,
-            **{SCORES[of]: score_text(runs, of) for of in scores},
+            **{SCORES[of]: score_text(runs, of, metric) for of in scores},
             "range": span,
             "distance": distance,
             "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
@@ -429,16 +453,23 @@ def _speed(runs: RowRuns) -> str:
 def against_baseline(rows: Sequence[RowRuns]) -> Grid:
     """Returns the differences of rows of one table from their baselines; it may have no lines."""
     table = rows[0].table
-    metric = table.metric
     shown_scores = (rows[0].main_score, "aggregate")
     has_several_baselines = len(table.baselines) > 1
     header = ["row", "baseline", "n"]
     for of in shown_scores:
         header.extend([SCORES[of], "95% interval"])
 
+    pairs = with_baselines(rows)
+    all_comparisons = [[paired(runs, baseline, of) for of in shown_scores] for runs, baseline in pairs]
+    # A difference or an end of its interval may be near 0 by chance, so the far end sets the format.
+    magnitudes: list[float] = []
+    for numbers in itertools.chain.from_iterable(all_comparisons):
+        far_end = max(abs(numbers["low"]), abs(numbers["high"]))
+        magnitudes.append(far_end if math.isfinite(far_end) else numbers["difference"])
+    metric = _with_one_format(table.metric, magnitudes, digits=3)
+
     lines: list[tuple[str, ...]] = []
-    for runs, baseline in with_baselines(rows):
-        comparisons = [paired(runs, baseline, of) for of in shown_scores]
+    for (runs, baseline), comparisons in zip(pairs, all_comparisons, strict=True):
         count = _seed_count_text(int(comparisons[0]["n"]), int(comparisons[0]["diverged"]))
         if runs.has_identical_seeds and baseline.has_identical_seeds:
             count += _IDENTICAL
@@ -471,7 +502,8 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
     Each learning rate has a column, and each combination of the other tuned values has a line.
     """
     table = rows[0].table
-    metric = table.metric
+    tried_scores = [score for runs in rows for score in runs.tried.values()]
+    metric = _with_one_format(table.metric, tried_scores, digits=4)
     cells: dict[str, dict[float | None, str]] = {}
     chosen: dict[str, str] = {}
 
@@ -527,12 +559,12 @@ def _marks(runs: RowRuns, edited_labels: Collection[str]) -> str:
     return "".join(mark for mark, does_apply in applies.items() if does_apply)
 
 
-def score_text(runs: RowRuns, of: str, metric: Metric | None = None) -> str:
+def score_text(runs: RowRuns, of: str, metric: Metric) -> str:
     """Formats a row's test score, with its `spread` unless its seeds gave identical runs."""
     scores = runs.scores(of)
     if runs.has_identical_seeds:
         scores = scores[:1]
-    return spread(metric or runs.table.metric, scores)
+    return spread(metric, scores)
 
 
 def spread(metric: Metric, scores: np.ndarray) -> str:

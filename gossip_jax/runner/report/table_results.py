@@ -136,7 +136,7 @@ class TableResults:
             such as "training_loss". A test score gives a point for each row. Default: the first
             metric; its test score against "share" or an untuned setting, else its validation score.
           of: whose score: "mean" (over workers), "aggregate" (the mean replica), "rank0" or "worst".
-            Default: the score by which the table is ranked.
+            Default: the score by which the table is ranked, or by which a tuned `x` is chosen.
           band: what bands and bars span: "seeds" (± 1 standard deviation), "interval" (the 95%
             confidence interval of the mean), "workers" (the worst to the best), or None.
           yscale: "linear" or "log". Default: "log" if the values are positive and span over two
@@ -237,7 +237,9 @@ class TableResults:
 
     def __repr__(self) -> str:
         text = io.StringIO()
-        console = Console(file=text, width=_WIDTH, force_jupyter=False, color_system=None)
+        console = Console(
+            file=text, width=_WIDTH, force_terminal=True, force_jupyter=False, color_system=None
+        )
         comparison.show(console, self._results)
         shown = "\n".join(line.rstrip() for line in text.getvalue().splitlines())
         return shown or f"no finished runs in {self.path}"

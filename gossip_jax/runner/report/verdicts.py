@@ -10,6 +10,7 @@ import numpy as np
 
 from gossip_jax.runner.report import comparison, labels
 from gossip_jax.runner.report.results import SCORES, RowRuns, plotted_volume
+from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.text_tables import percent
 
@@ -18,17 +19,22 @@ _MOST_NAMED = 3  # A sentence counts a longer list of rows instead of naming the
 
 def paragraphs(rows: Sequence[RowRuns]) -> list[str]:
     """Returns a verdict in Markdown for each size of a table, or one on all its rows."""
-    texts = [_paragraph(size, compared) for size, compared in comparison.of_each_size(rows).items()]
+    metric = comparison.metric_for_scores(rows)
+    rows_by_size = comparison.of_each_size(rows)
+    texts = [_paragraph(size, compared, metric) for size, compared in rows_by_size.items()]
     texts[-1] += comparison.optimizer_warning(rows)
     return [escaping.markdown(text) for text in texts]
 
 
-def _paragraph(size: str, rows: Sequence[RowRuns]) -> str:
+def _paragraph(size: str, rows: Sequence[RowRuns], metric: Metric) -> str:
     """Returns the verdict on the rows of which no seed diverged, and names the others."""
     legend_names = labels.legend_names([[runs] for runs in rows])
     names = {runs.row.label: name for runs, name in zip(rows, legend_names, strict=True)}
     healthy = [runs for runs in rows if not runs.diverged_seeds]
-    text = _verdict(healthy, names, size) if healthy else "No row has trained with all its seeds."
+    if healthy:
+        text = _verdict(healthy, names, size, metric)
+    else:
+        text = "No row has trained with all its seeds."
     diverged = [
         f"{names[runs.row.label]} ({len(runs.diverged_seeds)} of {runs.num_runs})"
         for runs in rows
@@ -46,26 +52,25 @@ def _listed(names: Sequence[str]) -> str:
     return "; ".join(names) if len(names) <= _MOST_NAMED else f"{len(names)} rows"
 
 
-def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> str:
+def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str, metric: Metric) -> str:
     """Returns the sentences on the row with the best mean. `names` holds each row's name by its label.
 
     That row is called the best only if its printed score differs from every other row's, its paired
     intervals exclude 0, and none of its seeds is missing.
     """
-    metric = rows[0].table.metric
     of = rows[0].main_score
     leader = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
     if not np.isfinite(leader.scores(of)).all():
         return f"No row has a finite test {metric.label} with all its seeds."
+    score = comparison.score_text(leader, of, metric)
     others = [runs for runs in rows if runs is not leader]
     close_rivals: list[str] = []
     for runs in others:
         lead = comparison.paired(leader, runs, of)
         is_significant = lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0
-        is_visible = comparison.score_text(runs, of) != comparison.score_text(leader, of)
+        is_visible = comparison.score_text(runs, of, metric) != score
         if not (is_significant and is_visible):
             close_rivals.append(names[runs.row.label])
-    score = comparison.score_text(leader, of)
     if metric.is_share:
         score += "%"
     volume = plotted_volume([leader])

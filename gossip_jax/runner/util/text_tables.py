@@ -5,11 +5,12 @@ import fractions
 import html
 import itertools
 import math
+import os
 import re
 
 from rich import box
 from rich.cells import cell_len
-from rich.console import Group
+from rich.console import Console, Group
 from rich.table import Table as RichTable
 from rich.text import Text
 
@@ -94,10 +95,9 @@ class Grid:
                 if (number, column) in self.bold:
                     cells[column] = rf"{{\bfseries\boldmath {cells[column]}}}"
             lines.append(" & ".join(cells) + r" \\")
-        widths = [self._full_width(column) for column in range(len(self.header))]
-        label_format = "p{18em}" if widths and widths[0] > _LONG_LABEL else "l"
+        label_format = "p{18em}" if self.header and self._full_width(0) > _LONG_LABEL else "l"
         column_formats = label_format + "r" * (len(self.header) - 1)
-        environment = "table*" if sum(widths) + _GAP * len(widths) > _COLUMN else "table"
+        environment = "table*" if self._unwrapped_width() > _COLUMN else "table"
         return "\n".join(
             [
                 "% Made by gossip-jax report; needs booktabs. With graphicx, it is scaled to fit.",
@@ -119,6 +119,14 @@ class Grid:
             ]
         )
 
+    def show(self, console: Console) -> None:
+        """Prints the table. In a file or a pipe it keeps its full width, unless COLUMNS limits that."""
+        if console.is_terminal or "COLUMNS" in os.environ:
+            width = console.width
+        else:
+            width = self._unwrapped_width()
+        console.print(self.rich(width), crop=False)
+
     def rich(self, width: int) -> Group:
         """Returns the table for a terminal, split into several if its columns exceed `width`.
 
@@ -129,7 +137,10 @@ class Grid:
         tables[0].title_justify = "left"
         tables[-1].caption = _text(self.note, "table.caption")
         tables[-1].caption_justify = "left"
-        return Group(*tables)
+        parts: list[RichTable | Text] = [tables[0]]
+        for table in tables[1:]:
+            parts.extend([Text(), table])
+        return Group(*parts)
 
     def _split_columns(self, width: int) -> list[list[int]]:
         """Returns the columns of each table of this width. Each begins with column 0, the labels."""
@@ -146,6 +157,10 @@ class Grid:
             pages[-1].append(column)
             free_width -= needed_width
         return pages
+
+    def _unwrapped_width(self) -> int:
+        """Returns the width of all columns if nothing is wrapped, each with a gap."""
+        return sum(self._full_width(column) + _GAP for column in range(len(self.header)))
 
     def _full_width(self, column: int) -> int:
         """Returns the width of a column in which nothing is wrapped."""
@@ -169,6 +184,8 @@ class Grid:
             room_for_labels = max(room - sum(value_widths), 1)
             widths = [min(widths[0], room_for_labels), *value_widths]
         table = RichTable(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
+        # Without a width of its own, the table would shrink to that of the console.
+        table.width = min(sum(widths) + _GAP * (len(columns) - 1), width)
         for column, characters in zip(columns, widths, strict=True):
             justify = "right" if column else "left"
             table.add_column(

@@ -1,6 +1,8 @@
 """A result is a method at a size: in names, tables, verdicts and figures."""
 
+import dataclasses
 import io
+import re
 import tomllib
 
 import matplotlib.figure
@@ -107,6 +109,19 @@ def test_the_main_table_has_methods_down_and_sizes_across_with_the_best_in_bold(
     assert report.latex["study-tuned"].lines == (("Ring", "0.2", "0.4‡"), ("Complete", "0.2", "0.4‡"))
 
 
+@pytest.mark.parametrize("ends", [(2.5, 0.9, 0.05, 0.31), (0.27, 3e-4, 2e-7, 1e-3)])
+def test_all_scores_of_a_table_have_one_format(ends, tmp_path):
+    table = dataclasses.replace(study(METHODS, SIZES), baseline="Ring")
+    for row, end in zip(table.rows, ends, strict=True):
+        for seed, factor in enumerate((0.9, 1.0, 1.2)):
+            write_descent(tmp_path, table, row, factor * end, seed)
+    results = Results(tmp_path, [table])
+    for grid in (*comparison.overview(results), comparison.against_baseline(results.of(table))):
+        cells = [cell for line in grid.lines for cell in line if "±" in cell or " to " in cell]
+        numbers = re.findall(r"\.(\d+)(e?)", " ".join(cells))
+        assert len({(len(decimals), exponent) for decimals, exponent in numbers}) == 1, cells
+
+
 def test_each_size_has_its_verdict(report):
     _, small, large, *_ = report.pages["REPORT"].parts
     assert small.startswith("small: Complete has")
@@ -132,7 +147,7 @@ def test_a_method_with_a_diverged_seed_is_not_bold(tmp_path):
     for row in complete:
         write_descent(tmp_path, table, row, 0.1)
     (grid,) = comparison.by_size(Results(tmp_path, [table]), table, None).values()
-    assert grid.lines[0] == ("Ring", "0.001000 (1 of 2§)", "diverged")
+    assert grid.lines[0] == ("Ring", "0.00100 (1 of 2§)", "diverged")
     assert grid.bold == {(1, 1), (1, 2)}
 
 
@@ -210,6 +225,23 @@ def test_a_terminal_wraps_long_labels_and_cuts_nothing(width):
     assert "…" not in shown
     assert shown.count("row") <= 2
     assert max(map(len, shown.splitlines())) <= width
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "columns", "is_whole"),
+    [(False, None, True), (False, "40", False), (True, None, False)],
+)
+def test_a_pipe_gets_whole_lines_unless_columns_limits_them(
+    is_terminal, columns, is_whole, tuned, monkeypatch
+):
+    monkeypatch.delenv("COLUMNS", raising=False)
+    if columns:
+        monkeypatch.setenv("COLUMNS", columns)
+    console = Console(file=io.StringIO(), width=40, force_terminal=is_terminal, color_system=None)
+    comparison.show(console, tuned)
+    shown = [line.split() for line in console.file.getvalue().splitlines()]
+    lines = [" ".join(line).split() for grid in comparison.overview(tuned) for line in grid.lines]
+    assert all(line in shown for line in lines) == is_whole
 
 
 def test_the_first_page_plots_the_full_runs_if_a_size_was_shortened_to_the_length_of_another(tmp_path):
