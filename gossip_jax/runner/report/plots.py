@@ -427,7 +427,7 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
     least = min((number for number in numbers if number != 0 or name != "p"), default=0)
     is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
     if divides_by_period:
-        label += ", or 1 / period τ"
+        label = "probability p, or 1 / period τ"
     ticks = _setting_ticks(name, [number for number in numbers if number >= least], is_log)
     return Axis(label, is_log, ticks=ticks), number_of
 

@@ -60,9 +60,14 @@ _MOST_NARROW_LINES = 9  # a panel with a longer legend gets the page's width
 _PANELS_IN_A_ROW = {1: 1, 2: 2, 3: 3, 4: 2, 5: 3, 6: 3}  # by the total number of panels
 _PAD = 3  # around texts, in points
 _PANEL_GAP = 0.06  # as a share of the figure's width; it parts the tick labels of adjacent panels
-_NOTE_DIRECTIONS = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1, 0), (-1, 0), (0, 1), (0, -1)])
+_NOTE_DIRECTIONS = np.concatenate(
+    [
+        [(1, 1), (1, -1), (-1, 1), (-1, -1), (1, 0), (-1, 0), (0, 1), (0, -1)],
+        [(0.5, 1), (0.5, -1), (-0.5, 1), (-0.5, -1), (1, 0.5), (1, -0.5), (-1, 0.5), (-1, -0.5)],
+    ]
+)
 """The directions from a point in which its note may stand."""
-_NOTE_GAPS = (4, 10, 18)
+_NOTE_GAPS = (4, 10, 18, 28)
 """The distances from a point to its note, in points. Beyond the first, a thin line joins the two."""
 _NEARBY = 25  # Equal notes whose points are closer than this, in points, are printed once.
 
@@ -73,6 +78,11 @@ class _NotePlace(NamedTuple):
     point: np.ndarray  # the point that it belongs to, in pixels
     gap: int  # one of _NOTE_GAPS
     box: Bbox  # in pixels
+
+    @property
+    def leader(self) -> Outline:
+        """The line from the point to the centre of the note."""
+        return Outline([self.point, self.box.p0 + self.box.size / 2])
 
 
 def write_png(figure: Figure, path: Path) -> None:
@@ -401,11 +411,12 @@ def _annotate(axes: Axes, panel: Panel) -> None:
     legend = axes.get_legend()
     texts = [] if legend is None else [legend.get_window_extent()]
 
-    def cost(place: _NotePlace) -> tuple[int, int, int]:
+    def cost(place: _NotePlace) -> tuple[bool, int, int, int]:
         """Returns what is wrong with a place, beginning with the worst."""
         box = place.box.padded(pixels_per_point)
-        hidden = box.count_overlaps(texts) + (not _contains(axes.bbox, place.box))
-        return hidden, _count_crossings(box, lines) + box.count_overlaps(markers), place.gap
+        crossed_texts = sum(place.leader.intersects_bbox(text, filled=False) for text in texts)
+        crossings = crossed_texts + _count_crossings(box, lines) + box.count_overlaps(markers)
+        return not _contains(axes.bbox, place.box), box.count_overlaps(texts), crossings, place.gap
 
     for note, points in notes:
         printed = axes.text(0, 0, note, size=_SMALL_FONT_SIZE, transform=axes.transAxes)
@@ -416,13 +427,13 @@ def _annotate(axes: Axes, panel: Panel) -> None:
             centre = point + direction * (half_size + gap * pixels_per_point)
             places.append(_NotePlace(point, gap, Bbox([centre - half_size, centre + half_size])))
         place = min(places, key=cost)
-        leader = {"arrowstyle": "-", "color": "0.4", "linewidth": 0.4, "shrinkA": 0, "shrinkB": 3}
+        style = {"arrowstyle": "-", "color": "0.4", "linewidth": 0.4, "shrinkA": 0, "shrinkB": 3}
         printed = axes.annotate(
             note,
             axes.transData.inverted().transform(place.point),
             xytext=(place.box.p0 + half_size - place.point) / pixels_per_point,
             textcoords="offset points",
-            arrowprops=None if place.gap == _NOTE_GAPS[0] else leader,
+            arrowprops=None if place.gap == _NOTE_GAPS[0] else style,
             ha="center",
             va="center",
             size=_SMALL_FONT_SIZE,
@@ -430,6 +441,7 @@ def _annotate(axes: Axes, panel: Panel) -> None:
         )
         printed.set_in_layout(False)
         texts.append(place.box)
+        lines.append(place.leader)
 
 
 def _notes_with_points(axes: Axes, panel: Panel) -> list[tuple[str, list[np.ndarray]]]:
