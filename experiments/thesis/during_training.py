@@ -86,12 +86,15 @@ def _figure(pairs: Sequence[_Pair]) -> Figure:
         )
         panels.append(Panel(pair.title, [*restyled]))
     ticks = tuple((step, f"{step // 1000}") for step in range(0, int(x.limits[1] or 0), 10_000))
-    x, y = (
-        dataclasses.replace(x, label="thousand steps", ticks=ticks),
-        dataclasses.replace(y, label="validation accuracy (%)"),
-    )
+    x = dataclasses.replace(x, label="thousand steps", ticks=ticks)
+    # The leads are tenths of a point, and an axis that held the start of training would hide them.
+    lowest = np.nanmin([np.nanmin(series.y[len(series.y) // 5 :]) for series in panel.series])
+    y = dataclasses.replace(y, label="validation accuracy (%)", limits=(float(lowest) - 1, y.limits[1]))
+    remark = "The start of training may lie below the axis"
     return figure._replace(
-        chart=Chart(x, y, panels, note), source=f"{figure.source}; lines: the mean worker"
+        chart=Chart(x, y, panels, note),
+        caption=f"{figure.caption}. {remark}",
+        source=f"{figure.source}; lines: the mean worker. {remark}",
     )
 
 
