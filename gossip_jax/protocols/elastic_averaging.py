@@ -17,6 +17,7 @@ from jax import Array
 from gossip_jax import exchange
 from gossip_jax._base import _finite, axis, checks, wire
 from gossip_jax._base._typing import PyTree
+from gossip_jax._base.integers import divide_rounding_up
 from gossip_jax.protocols import _outer
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
@@ -188,7 +189,9 @@ def check_rate(round: Round, alpha: float, period: int, phase: Phase) -> None:
     1 - α (k + 1). If the workers are staggered, k can differ by one between steps. The largest k
     decides, which is conservative, because the other steps may compensate.
     """
-    max_due = round.num_workers if phase == "together" else (round.num_workers + period - 1) // period
+    max_due = round.num_workers
+    if phase != "together":
+        max_due = divide_rounding_up(round.num_workers, period)
     if max_due > 1 and alpha * (max_due + 1) >= 2:
         raise ValueError(
             f"elastic_averaging: alpha must be less than {2 / (max_due + 1):.3g} where {max_due} "

@@ -73,7 +73,7 @@ def test_a_stored_state_loads(version, name, stored):
     assert jax.tree.structure(progress.state) == jax.tree.structure(like)
     arrays = directory.checkpoints.open(1).arrays(".params")
     kernel = arrays[".params['Dense_0']['kernel']"]
-    loaded = states.to_host(setup, progress.state).values()
+    loaded = states.to_host(setup.engine, progress.state).values()
     np.testing.assert_array_equal([state.params["Dense_0"]["kernel"] for state in loaded], kernel)
 
 

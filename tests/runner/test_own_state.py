@@ -88,7 +88,7 @@ def test_an_optimizers_noise_differs_between_workers_unless_replicas_must_stay_e
 @pytest.mark.slow
 def test_a_worker_that_copies_anothers_state_gets_its_own_keys():
     setup = set_up(noisy(jax.random.key(1), by_splitting))
-    before = states.to_host(setup, initial_progress(setup).state)
+    before = states.to_host(setup.engine, initial_progress(setup).state)
     after = states.restart_workers(setup, before, [0, 2], [1, 3])
     assert distinct_rows([jax.random.key_data(one.model_state) for one in after.values()]) == 4
 

@@ -24,7 +24,6 @@ from gossip_jax.runner.asynchronous.pool import RayPool, ThreadPool
 from gossip_jax.runner.asynchronous.worker import Order, Report, Status, combined
 from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.trainer import evaluation, loop
@@ -112,7 +111,7 @@ def _first_reports(setup: RunSpec, progress: Progress, counters: list[dict[str, 
 
     A worker that was missing at the checkpoint gets the replica of another worker.
     """
-    state_of = jax.tree.map(host_copy, states.to_host(setup, progress.state))
+    state_of = states.copy_to_host(setup.engine, progress.state)
     for worker in progress.isolated:
         state_of[worker] = state_of[worker]._replace(params=state_of[progress.workers[0]].params)
     reports: list[Report] = []

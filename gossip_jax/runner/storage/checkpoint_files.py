@@ -1,7 +1,8 @@
 """The files of one checkpoint: named arrays, JSON notes, a format and checksums.
 
 `arrays.json` gives each array's dtype and shape, by name. `arrays.bin` holds their values in that
-order, row-major and without padding. Unlike safetensors, this can hold every dtype of JAX.
+order, row-major and without padding. Unlike safetensors, this can hold every dtype of JAX. If all
+workers share one row of an array, as under All-reduce on one device, only that row is stored.
 
 The *notes* are all that a run stores besides its arrays, such as its settings, metrics and provenance.
 The metrics of earlier epochs are in a folder that the checkpoints of a run share; see `MetricBlocks`.
@@ -12,14 +13,16 @@ can refuse it.
 
 import contextlib
 import hashlib
+import io
 import json
+import math
 import os
 import re
 import shutil
 import stat
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
@@ -31,7 +34,7 @@ from gossip_jax.runner.storage.migrations import checkpoints as earlier
 from gossip_jax.runner.util import packing, strict_json
 from gossip_jax.runner.util.files import checksum, copy_contents, files_below, sync, write_atomically
 
-FORMAT = 7
+FORMAT = 8
 """Increase it whenever a leaf or a note changes its name or meaning, and add a migration."""
 
 _FORMAT_FILE = "format.json"
@@ -45,6 +48,22 @@ _SYSTEM_FILE_PREFIXES = (".DS_Store", "._", ".nfs")  # of the files that macOS a
 _CHUNK_BYTES = 2**19  # small enough to stay in the CPU's cache between hashing and writing
 _BLOCK = 16  # the number of validations in a file of `MetricBlocks`
 _BLOCK_NAME = re.compile(r"[0-9a-f]{16}\.json")
+
+
+class _Entry(NamedTuple):
+    """What `arrays.json` says about an array."""
+
+    dtype: str
+    shape: list[int]
+    is_row_shared: bool = False  # whether one stored row stands for all. Formats up to 7 omit this
+
+    @property
+    def stored_shape(self) -> list[int]:
+        return [1, *self.shape[1:]] if self.is_row_shared else self.shape
+
+    @property
+    def stored_bytes(self) -> int:
+        return math.prod(self.stored_shape) * jnp.dtype(self.dtype).itemsize
 
 
 class MetricBlocks:
@@ -127,23 +146,21 @@ def _block_name(text: bytes) -> str:
 
 def write(path: Path, leaves: Mapping[str, np.ndarray], notes: bytes) -> None:
     """Writes a checkpoint into a new directory, without flushing it, or raises OSError."""
-    _require_space(path.parent, sum(leaf.nbytes for leaf in leaves.values()) + len(notes))
+    layout = {
+        name: _Entry(leaf.dtype.name, list(leaf.shape), is_broadcast(leaf))
+        for name, leaf in leaves.items()
+    }
+    stored = [leaf[:1] if is_broadcast(leaf) else leaf for leaf in leaves.values()]
+    _require_space(path.parent, sum(array.nbytes for array in stored) + len(notes))
     path.mkdir()
     files = {
-        _ARRAYS_FILE: (part for leaf in leaves.values() for part in _bytes_of(leaf)),
-        _LAYOUT_FILE: [json.dumps(packing.layout(leaves)).encode()],
+        _ARRAYS_FILE: (packing.as_bytes(array).data for array in stored),
+        _LAYOUT_FILE: [json.dumps(layout).encode()],
         _NOTES_FILE: [notes],
         _FORMAT_FILE: [json.dumps({"format": FORMAT}).encode()],
     }
     checksums = {name: _write_file(path / name, chunks) for name, chunks in files.items()}
     (path / _CHECKSUMS_FILE).write_text(json.dumps(checksums), encoding="utf-8")
-
-
-def _bytes_of(leaf: np.ndarray) -> list[memoryview]:
-    """Returns the bytes of an array in parts, so that a broadcast row is not copied for each worker."""
-    if is_broadcast(leaf):
-        return [packing.as_bytes(leaf[0]).data] * len(leaf)
-    return [packing.as_bytes(leaf).data]
 
 
 def _write_file(path: Path, contents: Iterable[bytes | memoryview]) -> str:
@@ -216,33 +233,45 @@ def read_shapes(path: Path, prefixes: tuple[str, ...]) -> dict[str, tuple[int, .
     """Returns the shapes of the arrays whose names start with one of the prefixes."""
     if _declared_format(path) in earlier.IN_ORBAX:
         return {name: leaf.shape for name, leaf in earlier.orbax_leaves(path, prefixes).items()}
-    layout = strict_json.read(path / _LAYOUT_FILE)
-    return {name: tuple(shape) for name, (_, shape) in layout.items() if name.startswith(prefixes)}
+    layout = _read_layout(path)
+    return {name: tuple(entry.shape) for name, entry in layout.items() if name.startswith(prefixes)}
 
 
 def read_leaves(path: Path, prefixes: tuple[str, ...], row: int | None = None) -> dict[str, np.ndarray]:
-    """Returns the arrays whose names start with one of the prefixes, or only one row of each."""
+    """Returns the arrays whose names start with one of the prefixes, or only one row of each.
+
+    An array whose rows are shared is a read-only view of its one stored row.
+    """
     if _declared_format(path) in earlier.IN_ORBAX:
         stored = earlier.orbax_leaves(path, prefixes)
         return stored if row is None else {name: leaf[row, ...] for name, leaf in stored.items()}
-    layout = strict_json.read(path / _LAYOUT_FILE)
-    if packing.size(layout) != (path / _ARRAYS_FILE).stat().st_size:
+    layout = _read_layout(path)
+    if sum(entry.stored_bytes for entry in layout.values()) != (path / _ARRAYS_FILE).stat().st_size:
         raise ValueError(f"{_LAYOUT_FILE} does not describe {_ARRAYS_FILE}")
     arrays: dict[str, np.ndarray] = {}
     with (path / _ARRAYS_FILE).open("rb") as file:
         offset = 0
-        for name, (dtype, shape) in layout.items():
+        for name, entry in layout.items():
             if name.startswith(prefixes):
-                if row is None:
-                    array = np.empty(shape, jnp.dtype(dtype))
-                    file.seek(offset)
-                else:
-                    array = np.empty(shape[1:], jnp.dtype(dtype))
-                    file.seek(offset + row * array.nbytes)
-                file.readinto(packing.as_bytes(array).data)
-                arrays[name] = array
-            offset += packing.size({name: (dtype, shape)})
+                arrays[name] = _read_array(file, offset, entry, row)
+            offset += entry.stored_bytes
     return arrays
+
+
+def _read_layout(path: Path) -> dict[str, _Entry]:
+    return {name: _Entry(*fields) for name, fields in strict_json.read(path / _LAYOUT_FILE).items()}
+
+
+def _read_array(file: io.BufferedIOBase, offset: int, entry: _Entry, row: int | None) -> np.ndarray:
+    """Reads the array that begins at a byte of the file, or one of its rows."""
+    array = np.empty(entry.stored_shape if row is None else entry.shape[1:], jnp.dtype(entry.dtype))
+    if row is not None and not entry.is_row_shared:
+        offset += row * array.nbytes
+    file.seek(offset)
+    file.readinto(packing.as_bytes(array).data)
+    if row is None and entry.is_row_shared:
+        return np.broadcast_to(array, entry.shape)
+    return array
 
 
 def _declared_format(path: Path) -> int:

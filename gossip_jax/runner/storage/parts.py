@@ -123,11 +123,12 @@ def local_arrays(setup: RunSpec, progress: Progress) -> leaves.Arrays:
         assert snapshots.position == progress.position
         arrays = snapshots.arrays()
     else:
-        fetched = states.local_leaves(setup, progress.resumable.state)
+        fetched = states.local_leaves(setup.engine, progress.resumable.state)
         is_last = progress.epoch == setup.config.training.epochs  # no step follows, so views suffice
         arrays = {name: leaf if is_last else leaves.owned(leaf) for name, leaf in fetched}
     if progress.before_end is not None:
-        for name, final in states.local_leaves(setup, WorkerState(progress.state.params, (), ())):
+        only_params = WorkerState(progress.state.params, (), ())
+        for name, final in states.local_leaves(setup.engine, only_params):
             # The final parameters take the usual name; a longer run resumes from the earlier ones.
             arrays[f"{BEFORE_END}{name}"] = arrays[name]
             arrays[name] = final
@@ -250,7 +251,13 @@ class Saved(Checkpoint):
             return {name: np.stack([row.pop(name) for row in rows]) for name in list(rows[0])}
         self._require_replicas(total)
         stacked = self.arrays(*prefixes)
-        return {name: stacked.pop(name)[list(workers)] for name in list(stacked)}
+
+        def rows_of_workers(leaf: np.ndarray) -> np.ndarray:
+            if leaves.is_broadcast(leaf):  # all rows are equal, so a slice spares a copy of each
+                return leaf[: len(workers)]
+            return leaf[list(workers)]
+
+        return {name: rows_of_workers(stacked.pop(name)) for name in list(stacked)}
 
     def _require_replicas(self, total: int) -> None:
         shapes = self.shapes(*MODEL).values()

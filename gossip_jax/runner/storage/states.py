@@ -10,6 +10,7 @@ from jaxtyping import PyTree
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.setup import RunSpec, initial_progress
 from gossip_jax.runner.trainer.tracing import worker_keys
 
@@ -17,23 +18,30 @@ States = dict[int, WorkerState]
 """The states of this process's workers on the host, by worker."""
 
 
-def to_host(setup: RunSpec, stacked: WorkerState) -> States:
+def to_host(engine: Engine, stacked: WorkerState) -> States:
     """Returns the states of this process's workers. On CPU, they are views that training overwrites."""
-    program = setup.engine.program
-    return split(program.local.gather(program.to_local(stacked)), setup.engine.local_workers)
+    program = engine.program
+    return split(program.local.gather(program.to_local(stacked)), engine.local_workers)
 
 
-def local_leaves(setup: RunSpec, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
+def copy_to_host(engine: Engine, stacked: WorkerState) -> States:
+    """Like `to_host`, in memory that no step overwrites. A row that workers share is copied once."""
+    program = engine.program
+    views = program.local.gather(program.to_local(stacked))
+    return split(jax.tree.map(leaves.host_copy, views), engine.local_workers)
+
+
+def local_leaves(engine: Engine, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
     """Yields each stored leaf with a row for each of this process's workers. On CPU, they are views."""
-    program = setup.engine.program
+    program = engine.program
     for name, leaf in leaves.raw(program.to_local(stacked)).items():
         yield name, layout.for_each_worker(program.local.gather(leaf), program.local.num_workers)
 
 
-def to_devices(setup: RunSpec, states: Mapping[int, WorkerState]) -> WorkerState:
+def to_devices(engine: Engine, states: Mapping[int, WorkerState]) -> WorkerState:
     """Copies the states of this process's workers to the devices, as a stacked state."""
-    program = setup.engine.program
-    rows = [states[worker] for worker in setup.engine.local_workers]
+    program = engine.program
+    rows = [states[worker] for worker in engine.local_workers]
     # Under All-reduce, the workers of a device may share one row of parameters and optimizer state.
     holders = rows[:: program.local.workers_per_device] if program.step.holds_one_model else rows
 
@@ -111,7 +119,7 @@ def restart_workers(
     like = engine.worker_state
     old_states = states
     if kept_types:
-        old_states = to_host(setup, _select_types(initial_progress(setup).state, kept_types)) | states
+        old_states = to_host(engine, _select_types(initial_progress(setup).state, kept_types)) | states
     new_states = dict(states)
     for worker in sorted(workers):
         donor = donor_of(worker, healthy)

@@ -26,7 +26,7 @@ from gossip_jax.runner.config import Resolved, gain
 from gossip_jax.runner.config.schedules import OwnSchedule, without_one_way_edges
 from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.programs.participation import sampled
-from gossip_jax.runner.trainer.progress.state import Progress, Shares, position_of
+from gossip_jax.runner.trainer.progress.state import Progress, Shares, common, position_of
 from gossip_jax.runner.trainer.setup import RunSpec, count_traffic
 from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
@@ -78,9 +78,21 @@ class GroupRounds(NamedTuple):
     """The `EpochRounds` of each run of a group, which all cover the same steps."""
 
     of_runs: list[EpochRounds]
-    epoch: int
-    first_step: int  # at index 0 of each run's arrays
-    last_step: int
+
+    @property
+    def epoch(self) -> int:
+        """The number of the epoch, counted from 1."""
+        return common(rounds.epoch for rounds in self.of_runs)
+
+    @property
+    def first_step(self) -> int:
+        """The step at index 0 of each run's arrays."""
+        return common(rounds.first_step for rounds in self.of_runs)
+
+    @property
+    def last_step(self) -> int:
+        """The last step to take with these rounds."""
+        return common(rounds.last_step for rounds in self.of_runs)
 
     @property
     def only(self) -> EpochRounds:
@@ -282,7 +294,7 @@ def of_next_epoch(
                 varying=_varying(setup, progress, steps),
             )
         )
-    return GroupRounds(epoch_rounds, epoch, first_step, last_step)
+    return GroupRounds(epoch_rounds)
 
 
 def of_single_run(setup: RunSpec, progress: Progress) -> EpochRounds:

@@ -198,8 +198,12 @@ def set_up(
     if config.communication.share_statistics and not config.spec.averages_gradients:
         statistics.check(config, program.step.turns)
     state_bytes = capacity.num_bytes(program.worker_state)
+    copied_bytes = capacity.states_on_host(present_config, processes) * state_bytes
+    if len(program.placement.devices) == 1 and processes.snapshots is None:
+        # A checkpoint copies a row that all workers share only once.
+        copied_bytes = min(copied_bytes, capacity.num_bytes(program.stacked_state))
     host = capacity.Host(
-        capacity.states_on_host(present_config, processes) * state_bytes,
+        copied_bytes,
         capacity.host_share(processes, len(workers)),
         capacity.in_use(program.placement, program.frozen),
     )

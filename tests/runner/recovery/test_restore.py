@@ -33,7 +33,7 @@ def journal(setup, tmp_path):
 def write(journal, epoch, worker, origin="a", lost=(), spared=None):
     """Saves a part whose values are 10 times the epoch, plus the worker."""
     progress = journal.start()
-    state = states.to_host(journal.setup, progress.state)[worker]
+    state = states.to_host(journal.setup.engine, progress.state)[worker]
     state = jax.tree.map(lambda leaf: np.full_like(leaf, 10 * epoch + worker), state)
     notes = journal.notes(progress) | {"lost": {str(one): 1 for one in lost}}
     notes["provenance"][0] |= {parts.START_ID: origin, parts.RUN_ID: "run"}

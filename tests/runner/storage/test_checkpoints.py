@@ -67,6 +67,17 @@ def test_a_state_is_restored_bit_exactly_with_its_notes(checkpoints):
     assert notes == NOTES
 
 
+def test_a_row_that_all_workers_share_is_stored_once_and_read_for_each(tmp_path):
+    row = np.arange(6, dtype=np.float32).reshape(2, 3)
+    arrays = {"shared": np.broadcast_to(row, (100, 2, 3)), "own": np.arange(100, dtype=np.int32)}
+    checkpoint_files.write(tmp_path / "1", arrays, b"{}")
+    assert (tmp_path / "1/arrays.bin").stat().st_size == row.nbytes + arrays["own"].nbytes
+    assert checkpoint_files.read_shapes(tmp_path / "1", ("",)) == {"shared": (100, 2, 3), "own": (100,)}
+    require_same(checkpoint_files.read_leaves(tmp_path / "1", ("",)), arrays)
+    last_rows = checkpoint_files.read_leaves(tmp_path / "1", ("",), row=99)
+    require_same(last_rows, {"shared": row, "own": np.int32(99)})
+
+
 def test_restoring_needs_only_shapes_and_dtypes(checkpoints):
     save(checkpoints, 3, state(), NOTES)
     require_same(restore(checkpoints, 3, jax.eval_shape(state))[0], state())

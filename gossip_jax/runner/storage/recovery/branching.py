@@ -125,7 +125,7 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     }
     for line in _describe(config, parent, note):
         log.info(line)
-    return initial._replace(state=states.to_devices(setup, first_states)), note
+    return initial._replace(state=states.to_devices(setup.engine, first_states)), note
 
 
 def _shapes_of(engine: Engine, names: Collection[str]) -> Shapes:
@@ -259,11 +259,14 @@ def _initialised(setup: RunSpec, stored: Mapping[int, Arrays]) -> dict[int, Arra
         return leaves.to_tree({name: arrays[name].astype(shapes[name].dtype) for name in shapes}, like)
 
     program = setup.engine.program
-    models = states.to_devices(setup, {worker: model_of(arrays) for worker, arrays in stored.items()})
+    models = states.to_devices(
+        setup.engine, {worker: model_of(arrays) for worker, arrays in stored.items()}
+    )
     # `Step.init` takes the parameters, the model state, and the settings of `Resolved.traced`.
     init = program.holders.map(program.step.init, in_axes=(0, None, None))
     stacked = init(models.params, (), init_arguments(setup)[1])._replace(model_state=models.model_state)
-    return {worker: leaves.views(state) for worker, state in states.to_host(setup, stacked).items()}
+    initial_states = states.to_host(setup.engine, stacked)
+    return {worker: leaves.views(state) for worker, state in initial_states.items()}
 
 
 def _collect(

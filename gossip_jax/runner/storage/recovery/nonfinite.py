@@ -15,13 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-import jax
 import numpy as np
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import parts, states
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery import restore, snapshots
 from gossip_jax.runner.storage.states import donor_of
 from gossip_jax.runner.trainer import loop, run_groups
@@ -136,7 +134,7 @@ def _at_last_pause(journal: Journal, began: Position, shares: Shares | None) -> 
     setup = journal.setup
     epoch = began.epoch + 1
     if setup.engine.processes.snapshots:
-        state = states.to_devices(setup, snapshots.read(journal))
+        state = states.to_devices(setup.engine, snapshots.read(journal))
         notes = snapshots.read_notes(journal)
         # A snapshot is only in memory, so it has to be saved, unless the run had taken no step.
         return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
@@ -219,8 +217,8 @@ class _Replay:
         self._nonfinite_before = _nonfinite_workers(self._setup, before)
         if self._setup.engine.processes.snapshots:
             self._states = snapshots.read(journal)
-        else:  # copied, because NumPy arrays may alias the devices' buffers
-            self._states = jax.tree.map(host_copy, states.to_host(self._setup, before.state))
+        else:
+            self._states = states.copy_to_host(self._setup.engine, before.state)
         layout.release(before.state)
         self._before = before._replace(state=None)
         self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
@@ -246,7 +244,9 @@ class _Replay:
         """Returns the run, and the first non-finite step of each worker that newly diverged."""
         setup = self._setup
         isolated = {**self._before.isolated, **self._excluded}
-        start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
+        start = self._before._replace(
+            state=states.to_devices(setup.engine, self._states), isolated=isolated
+        )
         after, steps = watched_epoch(setup, start, self._end, muted)
         first_steps: dict[int, int] = {}
         for worker, step in zip(setup.engine.workers, steps, strict=True):
@@ -298,7 +298,7 @@ class _Replay:
         """Makes sure that the state from before the replay is saved, and raises `Diverged`."""
         if self._is_unsaved:
             journal = self._journal
-            state = states.to_devices(self._setup, self._states)
+            state = states.to_devices(self._setup.engine, self._states)
             shares = self._before.shares
             if shares:
                 shares = shares.up_to(self._setup.engine.steps_done(self._before))
@@ -322,10 +322,10 @@ def _restart_workers(journal: Journal, progress: Progress) -> Progress:
     # If a worker was non-finite before this epoch, the protocol's state for it may be non-finite too.
     # So its state is left out, and `restart_workers` then gives it the protocol's initial state.
     nonfinite = waiting & set(_nonfinite_workers(setup, progress._replace(isolated={})))
-    local_states = states.to_host(setup, progress.state)
+    local_states = states.to_host(setup.engine, progress.state)
     finite_states = {worker: state for worker, state in local_states.items() if worker not in nonfinite}
     state = states.to_devices(
-        setup, states.restart_workers(setup, finite_states, waiting, progress.workers)
+        setup.engine, states.restart_workers(setup, finite_states, waiting, progress.workers)
     )
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
     return corrections.centred(setup, progress._replace(state=state, isolated=isolated))

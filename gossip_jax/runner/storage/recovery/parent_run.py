@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
+from gossip_jax._base.integers import divide_rounding_up
 from gossip_jax.runner.config import Config, Resolved, outer, typed
 from gossip_jax.runner.config.origin import Cursor, Origin, split_step
 from gossip_jax.runner.storage import changes, leaves, parts, states
@@ -448,7 +449,7 @@ def _cursor(parent: ParentCheckpoint, config: Resolved, dataset: Dataset) -> Cur
     examples = initial_cursor.examples + parent.step * parent_config["batch_size"]
     if isinstance(dataset.train, Stream):
         # A stream may find its place by steps or by examples. Neither count may fall, or data repeats.
-        steps_to_skip = (examples + config["batch_size"] - 1) // config["batch_size"]  # rounded up
+        steps_to_skip = divide_rounding_up(examples, config["batch_size"])
         steps = max(steps, steps_to_skip)
         examples = steps * config["batch_size"]
     held_out = parent_config["validation_examples"] or initial_cursor.validation_examples

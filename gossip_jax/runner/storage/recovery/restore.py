@@ -246,7 +246,9 @@ class _Survey:
         healthy = [worker for worker in progress.workers if worker in parts_to_read]
         if not healthy:
             raise ValueError(f"all workers that were left after {chosen.position} are isolated")
-        stacked = states.to_devices(setup, states.restart_workers(setup, local_states, joined, healthy))
+        stacked = states.to_devices(
+            setup.engine, states.restart_workers(setup, local_states, joined, healthy)
+        )
         isolated = {worker: step for worker, step in progress.isolated.items() if worker not in joined}
         progress = progress._replace(state=stacked, isolated=isolated)
         return corrections.centred(setup, progress) if joined else progress
@@ -361,7 +363,7 @@ class _Survey:
         engine = self._setup.engine
         params = engine.worker_state.params
         if start is not None:
-            models = states.to_host(self._setup, start.state._replace(opt_state=()))
+            models = states.to_host(self._setup.engine, start.state._replace(opt_state=()))
             params = models[engine.local_workers[0]].params
         trees = {
             "the frozen parameter ": engine.program.local_frozen,

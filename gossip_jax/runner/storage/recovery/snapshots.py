@@ -36,7 +36,9 @@ def take(journal: Journal, progress: Progress) -> None:
     with surviving_aborts():
         # No process gives up its old snapshot until all have reached the new position.
         journal.setup.engine.processes.barrier(BARRIER)
-        snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
+        snapshots.write(
+            progress.position, metadata, states.local_leaves(journal.setup.engine, progress.state)
+        )
 
 
 def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
@@ -51,7 +53,9 @@ def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
     if is_held:
         snapshots.replace_metadata(metadata)
     else:
-        snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
+        snapshots.write(
+            progress.position, metadata, states.local_leaves(journal.setup.engine, progress.state)
+        )
 
 
 def _metadata(journal: Journal, progress: Progress, previous: Position | None) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from jax.tree_util import KeyPath
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
+from gossip_jax._base.integers import divide_rounding_up
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.origin import Cursor
 from gossip_jax.runner.tasks import data
@@ -138,8 +139,8 @@ class Batches:
         num_pieces = self._pieces_per_epoch
         epoch, index = divmod(piece, num_pieces)
         # Both bounds are rounded up.
-        start = (index * self.order.interval + num_pieces - 1) // num_pieces
-        stop = ((index + 1) * self.order.interval + num_pieces - 1) // num_pieces
+        start = divide_rounding_up(index * self.order.interval, num_pieces)
+        stop = divide_rounding_up((index + 1) * self.order.interval, num_pieces)
         return self.order.steps_of(epoch + 1)[start:stop]
 
     @property

@@ -206,7 +206,10 @@ def test_after_a_loss_the_survivors_reach_their_own_optimum(overlap, step):
 def test_after_a_worker_has_joined_all_reach_the_optimum(overlap, tmp_path):
     journal = Journal(setup := set_up(configured(overlap=overlap)), Checkpoints(tmp_path))
     before = loop.train_to(setup, journal.start(), 31)
-    held, notes = states.to_host(setup, before.state), journal.notes(before) | {"lost": {"3": 32}}
+    held, notes = (
+        states.to_host(setup.engine, before.state),
+        journal.notes(before) | {"lost": {"3": 32}},
+    )
     saved = {parts.of_worker(one): leaves.to_host(held[one]) for one in range(3)}
     journal.checkpoints.start_save_parts(before.position, saved, notes)
     journal.checkpoints.finish()

@@ -226,7 +226,7 @@ def test_an_epoch_fetches_only_scores_and_sends_no_examples(backend, protocol, m
         progress, metrics = next(epochs)
     assert 0 < max(sizes) < 600  # the rounds of 128 steps
     params = jax.device_get(progress.state.params)
-    rows = [state.params for state in states.to_host(setup, progress.state).values()]
+    rows = [state.params for state in states.to_host(setup.engine, progress.state).values()]
     rows.append(jax.tree.map(lambda x: x.mean(axis=0), params))
     expected = [float(TASK.score(one, setup.validation)["loss"]) for one in rows]
     found = [*metrics.worker_scores["loss"], metrics.scores["validation_loss_aggregate"]]

@@ -11,6 +11,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.storage import states
+from gossip_jax.runner.trainer.devices import capacity
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
@@ -87,7 +88,9 @@ def test_one_model_ends_where_separate_replicas_do(task, settings, is_heavy, mon
 
     assert setup.engine.program.step.holds_one_model
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(progress.state))
-    assert_close(states.to_host(setup, progress.state), states.to_host(separate, expected.state))
+    assert_close(
+        states.to_host(setup.engine, progress.state), states.to_host(separate.engine, expected.state)
+    )
     for name in ("training_loss", "scores", "worker_scores", "worker_training_loss", "measurements"):
         assert_close(getattr(metrics, name), getattr(expected_metrics, name))
     assert metrics.bytes_sent_per_worker == expected_metrics.bytes_sent_per_worker
@@ -98,9 +101,26 @@ def test_128_workers_hold_one_copy_of_the_parameters_and_of_adams_state():
     setup = set_up(task, protocol="all_reduce", optimizer="adam", workers=128, batch_size=128)
     state = trained(setup).progress.state
     assert {len(leaf) for leaf in jax.tree.leaves((state.params, state.opt_state))} == {1}
-    for _, stored in states.local_leaves(setup, state):
+    for _, stored in states.local_leaves(setup.engine, state):
         assert len(stored) == 128
         assert stored.strides[0] == 0
+
+
+def test_the_checkpoint_of_one_model_does_not_grow_with_the_workers(tmp_path):
+    def stored_bytes(workers):
+        out = tmp_path / str(workers)
+        config = configured(protocol="all_reduce", workers=workers, batch_size=16, epochs=1, out=out)
+        runner.train(TASK, config, quiet=True)
+        assert_close(runner.load_model(out, worker=workers - 1), runner.load_model(out))
+        return (out / "checkpoints/1/arrays.bin").stat().st_size
+
+    assert stored_bytes(16) == stored_bytes(2)
+
+
+def test_the_memory_check_counts_one_model_for_a_checkpoint():
+    task = dataclasses.replace(TASK, data=Dataset(np.tile(X, (4, 1)), X[:4], validation=X[4:8]))
+    engine = set_up(task, protocol="all_reduce", workers=128, batch_size=128).engine
+    assert engine.host.needed == capacity.num_bytes(engine.worker_state)
 
 
 @pytest.mark.slow_but_one
