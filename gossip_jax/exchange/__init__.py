@@ -3,13 +3,11 @@
 Every function sees one worker's values, and runs under a worker axis that `jax.vmap`, `jax.pmap`,
 `jax.shard_map` or `gossip_jax.place` has bound.
 
-A *route* is a permutation of the workers, on which each worker receives from one *source*. An *edge*
-is one worker's link to its source on a route, and a *contact* is an edge that communicates in the
-round. W is the number of workers, E the number of routes, D the number of devices that hold workers,
-and R = W / D the number of workers on each.
+A worker's *source* on a route is the worker that sends to it. W is the number of workers, E the number
+of routes, D the number of devices that hold workers, and R = W / D the number of workers on each.
 
-`_weighted.py` decides which edges of a weighted sum take routes. For those, `_fold.py` decides how a
-replica is cut, bucketed and coded, and `_transport.py` calls `lax.ppermute`.
+`_weighted.py` chooses how a weighted sum is computed, `_fold.py` divides a replica into messages, and
+`_transport.py` sends them by `lax.ppermute`.
 """
 
 import functools
@@ -81,7 +79,7 @@ def receive(
     If all routes are known to be in use there is no conditional, and XLA can overlap the transfers
     with computation.
     Within a device, the source is looked up by index, and each route in use costs a pass over all
-    replicas. `mix` and `weighted_neighbour_sum` read only the replicas that are in contact.
+    replicas. In a sparse round, `mix` and `weighted_neighbour_sum` avoid that.
 
     To save memory, the tree is sent in a few parts, each combined before the next is sent. On CPU,
     where XLA may reorder conditionals, a conditional transfer is a single part.
@@ -118,7 +116,8 @@ def mix(
 
     The sum is over the round's contacts. Differences are taken in float32 or wider, and entries that
     are equal on both workers contribute zero, also if they are infinite. Between the workers of one
-    device, only the replicas that are in contact are read, except that `wire_bits` rotates them all.
+    device, a sparse round reads only the replicas that are in contact, unless they are sharded or there
+    is `wire_bits`.
 
     Args:
       updates: this worker's updates, a pytree of arrays.
@@ -161,7 +160,10 @@ def mix(
 
 
 def _by_edge(weights: Weights, round: Round, axis_name: AxisName) -> EdgeWeights:
-    """Converts any form of the weights to `EdgeWeights`. An edge takes its receiver's weights."""
+    """Converts any form of the weights to `EdgeWeights`, whose function `at(edges)` returns them.
+
+    An edge is a route, a receiver and its source, and takes the receiver's weight on that route.
+    """
     if isinstance(weights, EdgeWeights):
         return weights
     workers = axis.bound(axis_name)
@@ -175,6 +177,7 @@ def _by_edge(weights: Weights, round: Round, axis_name: AxisName) -> EdgeWeights
         if np.ndim(edges.route) == 0:  # this worker's own edge on a route
             return weight_on_route(edges.route)
         # These are the edges of all workers on this device, so each needs its receiver's column.
+        # `stack_replicas` gathers the columns of the device's workers, as [R, E].
         column = jax.vmap(weight_on_route)(jnp.arange(round.graph.num_routes))
         return stack_replicas(column, workers)[edges.receiver % workers.num_replicas, edges.route]
 
@@ -230,8 +233,8 @@ def total_weight(round: Round, weights: Weights, axis_name: AxisName) -> Float[A
     """Returns the sum of the weights that this worker gives to its contacts. Nothing is sent."""
     workers = axis.bound(axis_name)
     edge_weights = _by_edge(weights, round, axis_name)
-    # On one device, with peers or with routes that few workers use, `WeightedSum` can visit only the
-    # contacts. So each worker contributes a 1 to a weighted sum, in place of a look at every route.
+    # On one device, a weighted sum of ones visits only the contacts, and not every route. That pays if
+    # each worker picked at most one peer, or if at most half of them receive on an average route.
     if workers.num_devices == 1 and (round.peer is not None or not round.graph.has_full_routes):
         return weighted_neighbour_sum(jnp.ones((), float), round, edge_weights, axis_name)
     all_edges = contacts.on_route(round.graph)
@@ -280,13 +283,14 @@ def all_gather(tree: PyTree, axis_name: AxisName) -> PyTree:
 
 
 def _message_buckets(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Buckets:
-    """Decides which leaves are joined into one message of a collective.
+    """Returns buckets whose `join` concatenates leaves into messages, and whose `split` undoes that.
 
-    Leaves are joined if they are sent in a wire dtype (`is_coded`), or over gloo. Otherwise each leaf
-    stays alone, because XLA combines the collectives without a copy.
+    Leaves of one dtype are joined if they cross devices in a wire dtype (`is_coded`), or over gloo.
+    Otherwise each leaf is a message, because XLA combines the collectives without a copy.
     """
     if workers.num_devices == 1 or not (is_coded or uses_gloo()):
-        return _buckets.Buckets.vectors(leaves, [None] * len(leaves))
+        return _buckets.Buckets.vectors(leaves, [None] * len(leaves))  # None keeps a leaf separate
+    # A larger leaf stays separate. `part_bytes` is about an eighth of the bytes of all leaves.
     max_bytes = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
     return _buckets.Buckets.vectors(leaves, [_buckets.kind_of(leaf, max_bytes) for leaf in leaves])
 
@@ -424,7 +428,7 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
     def mean_of_shard(leaf: Array, weights: Array | None) -> Array:
         slices = _slices(leaf, num_devices)
-        # The True makes `encode` send raw bits. Device d receives slice d of every device.
+        # The True makes `encode` return raw bits. Device d receives slice d of every device.
         received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
         slice_mean = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
         means = lax.all_gather(wire.encode(slice_mean, dtype, True), workers.devices, tiled=True)
@@ -432,7 +436,7 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
     @jax.custom_jvp
     def scattered(leaf: Array, weights: Array | None) -> Array:
-        return on_shards(mean_of_shard, leaf, weights)
+        return on_shards(mean_of_shard, leaf, weights)  # without FSDP, the shard is the whole leaf
 
     @scattered.defjvp
     def scattered_jvp(primals: PyTree, tangents: PyTree) -> tuple[Array, Array]:
@@ -464,6 +468,7 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)
         # The rounded gaps no longer have a weighted mean of 0. This device subtracts the `excess` from
         # its own gap. One of little weight would have to move far, and so makes up for only a part.
+        # Frozen entries of `-inf` or `finfo.min` (masks) do not count.
         relative_weight = 1 if weights is None else jnp.maximum(weights[device] / weights.mean(), 0.25)
         excess = _mean_of_rows(_finite.without_masks(gaps), weights) * (num_devices / relative_weight)
         gap_slices = all_to_all(gaps).at[device].add(-excess)
@@ -512,7 +517,7 @@ def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
         rows = _finite.weighted(rows, weights / weights.mean())
     if not jnp.issubdtype(rows.dtype, jnp.floating):
         return (rows.sum(0, rows.dtype) / num_rows).astype(dtype)
-    rows = rows * _finite.summand_scale(num_rows)
+    rows = rows * _finite.summand_scale(num_rows)  # a power of two, at most 1 / n
     # Both sums end in a reduction: XLA would repeat a sum of slices for each worker that receives it.
     total = rows.sum(0) if num_rows <= _FEW_ROWS else _sum_of_many(rows)
     return _finite.mean_from_scaled_sum(total, num_rows).astype(dtype)

@@ -326,6 +326,7 @@ def varying(tree: PyTree, axis_name: AxisName) -> PyTree:
     worker's own arithmetic, and equal replicas would seem to differ.
     """
     varying_true = functools.cache(lambda: axis.worker_index(axis_name) >= 0)
+    # The mesh axes over which the worker's index is typed as varying; none without `check_vma=True`.
     worker_axes = axis.would_vary_over(lambda: axis.worker_index(axis_name))
 
     def mark_varying(leaf: Array) -> Array:

@@ -1,13 +1,8 @@
-"""Plans and runs an exchange: sends each part along each route in use, and folds in what arrives.
+"""Plans and runs an exchange: sends leaves along each route in use, and accumulates what arrives.
 
-A *part* is a set of leaves that are sent together. To *fold in* a received leaf is to combine it with
-that leaf's accumulator, its *total*. A *coded* leaf is sent in `wire_bits` bits per entry.
-A *route* is a permutation of the workers, and a worker's *source* on it is the worker that sends to it.
-`round.num_routes` is a static range: the numbers of routes that may be in use, which include 0 if the
-round may be silent.
-
-A plan says which arrays travel together, which are coded, and in what order. It is a static value, and
-depends only on the arrays' types, on what is known of the round at compile time, and on the platform.
+A plan says which arrays travel together, in what order, and which are quantised to `wire_bits` bits per
+entry (`coded`). It is a static value, and depends only on the arrays' types, on what is known of the
+round at compile time, and on the platform.
 """
 
 import contextvars
@@ -103,9 +98,10 @@ def fold_received(
     """
     if round.num_workers == 1 or round.is_silent:
         return into
+    # Along these mesh axes lie other runs, which may have other rounds. A silent run then must not skip
+    # the exchange, because all devices of a mesh enter a `ppermute` together.
     run_axes = axes_of_runs(round, axis_name)
-    # Other runs on the mesh may have other rounds. A silent run then must not skip the exchange,
-    # because all devices of a mesh enter a `ppermute` together.
+    # `num_routes` is a static `range` of how many routes may be in use.
     may_be_silent = 0 in round.num_routes and not run_axes
     active_round = round
     if may_be_silent:  # inside the conditional below, at least one route is in use
@@ -113,7 +109,7 @@ def fold_received(
 
     def exchange(into: PyTree) -> PyTree:
         leaves, structure = jax.tree.flatten(varying(tree, axis_name))
-        noise = _lattice.shared_noise(round.step) if wire_bits else None
+        noise = _lattice.shared_noise(round.step) if wire_bits else None  # the quantiser's randomness
         totals = varying(structure.flatten_up_to(into), axis_name)
         workers = axis.bound(axis_name)
         plan = plan_exchange(
@@ -141,9 +137,9 @@ class Part:
     """Leaves that are sent together, and are combined before the next part is sent."""
 
     indices: list[int]  # the positions of the part's leaves in the replica
-    messages: Buckets  # how the leaves are joined for sending
-    totals: Buckets  # how their accumulators are joined for combining
-    coded: list[int]  # the positions of the messages that are sent in `wire_bits`
+    messages: Buckets  # its `join` concatenates the leaves into messages, and its `split` undoes that
+    totals: Buckets  # likewise for the leaves' accumulators
+    coded: list[int]  # the positions of the messages that are quantised
 
     def select(self, arrays: list[Array]) -> list[Array]:
         """Returns this part's arrays, from a list with one array for each leaf."""
@@ -163,7 +159,7 @@ class ExchangePlan:
     route_loop: RouteLoop
     loops_once: bool  # one loop over routes sends all parts; otherwise each part has its own
     checks_vma: bool  # under `jax.shard_map` with check_vma=True, whose types a barrier would change
-    skips_idle: bool  # a device without a peer on a route skips the coding
+    skips_idle: bool  # a device without a peer on a route neither encodes nor decodes
 
 
 def plan_exchange(
@@ -179,14 +175,16 @@ def plan_exchange(
     Args:
       leaves: the arrays that a worker sends.
       totals: the accumulator of each leaf.
-      round: a round that is known to use at least one route.
+      round: a round whose `num_routes`, the range of how many routes may be in use, excludes 0 unless
+        other runs share the mesh.
       workers: the worker axis.
-      has_wire_bits: whether large leaves are coded.
+      has_wire_bits: whether large floating-point leaves are quantised.
       is_elementwise: whether received values are combined entry by entry, so that totals may be joined.
     """
     crosses_devices = workers.devices is not None
     uses_all_routes = min(round.num_routes) == round.graph.num_routes
-    # Over gloo each message is costly, so parts are large. 0 selects the default lower bound.
+    # A part is an eighth of the replica, but at least 128 KiB (the default, selected by 0). Over gloo
+    # each message is costly, so it is at least 32 MiB.
     part_bytes = _buckets.part_bytes(leaves, _buckets.MAX_BYTES if uses_gloo() else 0)
     # Unless all routes are in use, transfers are in conditionals. Several parts are then safe only if
     # those run in order.
@@ -201,16 +199,17 @@ def plan_exchange(
         return has_wire_bits and _lattice.is_coded(leaf)
 
     def kind_of_message(leaf: Array) -> Hashable | None:
-        """Leaves of equal kind are joined into one message. A leaf of kind None travels alone."""
-        # Within a device the source's leaf is looked up in place, so joining would only add a copy.
+        """Returns a key that is equal for the leaves of one message, or None to send the leaf alone."""
+        # Within a device the sender's leaf is looked up in place, so joining would only add a copy.
         if not (crosses_devices or is_coded(leaf)):
             return None
         max_bytes = _buckets.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
+        # This is the dtype and the varying mesh axes, or None if the leaf is larger or may be sharded.
         kind = _buckets.kind_of(leaf, max_bytes)
         return None if kind is None else (kind, is_coded(leaf))
 
     def kind_of_total(leaf: Array, total: Array) -> Hashable | None:
-        """Totals of equal kind are combined as one array. A total of kind None stays alone.
+        """Returns a key that is equal for totals that may be joined, or None to keep this one separate.
 
         Joined totals need less code, but they no longer change in place or fuse with the optimizer.
         """
@@ -223,11 +222,13 @@ def plan_exchange(
 
     def plan_part(indices: list[int]) -> Part:
         sent = [leaves[i] for i in indices]
+        # The quantiser works on blocks of entries, and padding keeps two leaves from sharing a block.
         lengths = [_lattice.padded_size(leaf) if is_coded(leaf) else leaf.size for leaf in sent]
         messages = Buckets.vectors(sent, [kind_of_message(leaf) for leaf in sent], lengths)
-        # The totals of a message's leaves are joined as those leaves are, if all have the same kind.
+        # The totals of a message's leaves are joined as those leaves are, if all have the same key.
         # Otherwise each of them stays a separate array.
         joined_totals = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
+        # `messages.indices` lists the leaves of each message, of which all or none are quantised.
         coded = [i for i, bucket in enumerate(messages.indices) if is_coded(sent[bucket[0]])]
         return Part(indices, messages, joined_totals, coded)
 
@@ -250,8 +251,8 @@ def plan_exchange(
         # On a GPU each loop waits for the host, so all parts share one loop.
         loops_once=len(indices_by_part) > 1 and not uses_all_routes,
         checks_vma=bool(axis.varying_over(leaves)),
-        # Idle devices skip only without FSDP, under which the coding has collectives, and only on CPU,
-        # since on a GPU a conditional waits for the host.
+        # Idle devices skip only without FSDP (`inner_axes`), under which quantising has collectives,
+        # and only on CPU, since on a GPU a conditional waits for the host.
         skips_idle=has_idle_devices and not inner_axes() and axis.is_on_cpu(),
     )
 
@@ -327,6 +328,7 @@ class _Exchange:
 
         def combined(joined: list[Array]) -> list[Array]:
             sent, received = read()
+            # A message whose totals are not joined is split into its leaves again, to match them.
             mine = part.messages.rebucket(sent, part.totals)
             theirs = part.messages.rebucket(received, part.totals)
             return [

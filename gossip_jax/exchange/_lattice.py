@@ -88,7 +88,7 @@ def messages(leaf: Array | jax.ShapeDtypeStruct, bits: int) -> list[jax.ShapeDty
 
 
 def rotate(leaf: Array, noise: Noise) -> Blocks:
-    """Cuts a leaf into blocks, padded with zeros, and rotates each. Masks such as `-inf` count as 0."""
+    """Cuts a leaf into zero-padded blocks, and rotates each. `-inf` and `finfo.min` count as 0."""
     blocks = jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)).reshape(-1, BLOCK)
     return _hadamard(_finite.without_masks(blocks) * noise.signs)
 
@@ -196,7 +196,10 @@ class Coder:
     skips_idle: bool  # whether a device without a peer on the route skips the encoding
 
     def prepare(self, arrays: list[Array], coded: list[int]) -> Swap:
-        """Returns a function that swaps `arrays` along a route. `coded` indexes the arrays to code."""
+        """Returns `swap(route) -> read`, which sends `arrays`. `read()` then gives `(mine, theirs)`.
+
+        `coded` holds the positions of the arrays to quantise.
+        """
         # One rotation serves all routes, unless its result would need an Explicit sharding.
         if jax.sharding.get_abstract_mesh().explicit_axes:
             return functools.partial(self._swap_on_auto_axes, arrays, coded)
@@ -263,6 +266,7 @@ class Coder:
     def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Sends messages, joined by dtype if they cross devices, and returns those of the peer."""
         crosses_devices = self.transport.crosses_devices
+        # Messages of equal kind are concatenated. One of kind None stays separate.
         kinds = [_buckets.kind_of(message) if crosses_devices else None for message in messages]
         buckets = _buckets.Buckets.vectors(messages, kinds)
         received = self.transport.receive(buckets.join(messages), route)

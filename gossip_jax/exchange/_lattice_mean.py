@@ -1,14 +1,13 @@
-"""Estimates the mean of all replicas from one byte per entry, with the code of `_lattice`.
+"""Estimates the mean of all replicas from one byte per entry, with the quantiser of `_lattice`.
 
-That code cuts the values into *blocks* and rotates each. A few entries of a block, its *probes*, decide
-its quantisation *step*. An entry's *code* is the low bits of its quantised value. W is the number of
-workers.
+It cuts the values into blocks and rotates each. A few entries of a block, its *probes*, decide its
+quantisation step. An entry's *code* is the low bits of its quantised value.
 
 A sum keeps the low bits of its terms, so an ordinary all-reduce of the workers' codes gives the low
 bits of the sum of their quantised values. Each worker takes the high bits from its own replica.
 
-All workers get the same estimate, unless one of them is too far from the mean for the code. Since
-they cannot all be on one side of the mean, equal estimates prove that no code has wrapped around.
+All workers get the same estimate, unless one is so far from the mean that its high bits are wrong.
+Since they cannot all be on one side of the mean, equal estimates prove that no code has wrapped around.
 """
 
 import jax
@@ -37,7 +36,7 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     """Returns this worker's estimate of the mean of some leaves, or NaN if it would be too coarse.
 
     The error is about √W / 40 of the largest distance of a replica from the mean. A block that is equal
-    on all workers stays as it is, and so does a mask such as `-inf`.
+    on all workers stays as it is, and so does a mask: a frozen entry of `-inf` or `finfo.min`.
 
     Args:
       leaves: this worker's floating-point arrays.
@@ -46,7 +45,7 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     """
     workers = axis.bound(axis_name)
     num_workers = workers.size
-    noise = _lattice.shared_noise(jnp.int32(0))
+    noise = _lattice.shared_noise(jnp.int32(0))  # any fixed step gives all workers the same rotation
 
     def sum_over_workers(array: Array) -> Array:
         device_sum = axis.stack_replicas(array, workers).sum(0, array.dtype)
@@ -63,7 +62,8 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     step = _lattice.step_size(probes, mean_probes, _BITS) * (_MARGIN * num_workers)
     step = lax.pmax(axis.stack_replicas(step, workers).max(0), workers.devices or ())
 
-    # Evenly spaced offsets make the workers' rounding errors cancel, also if their values are close.
+    # `encode` adds the dither before it rounds down. Evenly spaced offsets in its place make the
+    # workers' rounding errors cancel, also if their values are close.
     offset = (workers.worker().astype(jnp.float32) + 0.5) / num_workers
     codes = _lattice.encode(weight * blocks, step, noise._replace(dither=offset), _BITS)
     low_bits = sum_over_workers(codes)

@@ -4,9 +4,8 @@ The replicas of a device are the rows of one array. A loop takes a chunk of edge
 their rows, and adds to the receivers' totals in place. It ends after the last contact, so it needs no
 buffer that a round could overflow.
 
-An *edge* leads from a source row to a receiver row, and is a *contact* if its weight is not 0. A
-receiver's *degree* is its number of contacts, and a contact's *rank* is its position among them. A
-*hub* is a receiver of high degree. R is the number of rows.
+An edge leads from a source row to a receiver row, and is a contact if its weight is not 0. R is the
+number of rows.
 """
 
 import functools
@@ -27,7 +26,7 @@ from gossip_jax.schedules.contacts import degrees
 _CPU_CHUNK_BYTES = 2**16  # larger rows are fastest one at a time
 _CHUNKS = 8  # a chunk holds at most an eighth of the replicas, which bounds temporary memory
 _FUSED_RANKS = 2  # on accelerators, this many contacts of each receiver are added without a loop
-_MIN_HUB_DEGREE = 8  # a receiver with no more contacts than this is never a hub
+_MIN_HUB_DEGREE = 8  # a receiver with no more contacts than this never gets chunks of its own
 _LAST = np.iinfo(np.int32).max  # a key that sorts an edge after all contacts
 
 Receivers = Literal["in_order", "distinct", "equal"]
@@ -178,6 +177,7 @@ def _for_chunks(
         return first + is_in_chunk.sum(dtype=jnp.int32), add(totals, contacts=chunk)
 
     carry = jnp.asarray(start, jnp.int32), totals
+    # Under a `vmap` over runs, the loop ends when all are done. A finished run adds only weights of 0.
     _, totals = lax.while_loop(lambda carry: in_any_run(carry[0] < stop), add_next, carry)
     return totals
 

@@ -32,7 +32,7 @@ def is_dense(round: Round) -> bool:
     value.
     """
     graph = round.graph
-    if round.peer is not None:  # each worker contacts at most one peer
+    if round.peer is not None:  # in such a round, each worker picks at most one peer
         return False
     # `round.num_routes` is the range of how many routes may be in use. It must be all, unless silent.
     possible_counts = set(round.num_routes) - {0}
@@ -56,7 +56,7 @@ def weighted_sums(
     Args:
       stacks: the values of each leaf, [R, ...].
       contacts: the edges.
-      term: what an edge adds. It is called only if a value is not finite.
+      term: `(mine, theirs, weight) -> array`, what an edge adds. It runs only if a value is not finite.
       wire_dtype: the dtype to whose precision `term` rounds the values.
       of_differences: whether a term is `weight * (theirs - mine)`, or else `weight * theirs`.
     """
@@ -68,7 +68,7 @@ def weighted_sums(
 
     def products(stacks: list[Array], matrix: Array) -> list[Array]:
         values = [wire.at_least_float32(wire.round_to(stack, wire_dtype)) for stack in stacks]
-        if not of_differences:
+        if not of_differences:  # entries of `-inf` or `finfo.min` (masks) count as 0
             return [_product(matrix, _SCALE * _finite.without_masks(stack)) for stack in values]
         samples = _sample_rows(matrix)
         # Σ_k w_ik (x_k - x_i) is row i of this matrix times x.

@@ -1,8 +1,7 @@
 """Point-to-point transport: moves messages along the routes of a graph, within and between devices.
 
-A *route* is a permutation of the workers, on which each worker receives from one *source*. Between
-devices, a route takes one or more *hops*, each a permutation of the devices. W is the number of
-workers, E of routes, H of hops per route, D of devices, and R = W / D of replicas per device.
+On each route, a worker receives from one *source*: `graph.sources[route, worker]`. W is the number of
+workers, E of routes, D of devices, and R = W / D of replicas per device.
 """
 
 import functools
@@ -152,7 +151,7 @@ class Transport:
         self._swaps_by_sum = self.crosses_devices and uses_gloo() and not checks_vma
 
     def swap(self, messages: list[Array], route: ArrayLike) -> Read:
-        """Sends messages along a route, rounded to the wire dtype."""
+        """Sends messages along a route, rounded to the wire dtype. Returns `() -> (mine, theirs)`."""
         dtype = self.wire_dtype
         theirs = self.receive([wire.round_to(message, dtype) for message in messages], route)
         # Round again in the pass that combines: keeping the sent copy would take more memory. The
@@ -219,6 +218,7 @@ class Transport:
 
         @jax.custom_jvp
         def send_encoded(messages: list[Array], index: Array) -> list[Array]:
+            # This casts to the wire dtype, and for a swap by a sum, bitcasts every dtype to integers.
             encoded = [
                 wire.encode(message, self.wire_dtype, self._swaps_by_sum) for message in messages
             ]

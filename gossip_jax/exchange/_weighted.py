@@ -1,7 +1,7 @@
 """Weighted sums over a round's contacts: chooses how the edges of a round are computed.
 
-An *edge* links a worker to its *source*, the worker that sends to it on a route. A *contact* is an edge
-that communicates in the round. Each contact adds one *term* to its receiver's accumulator, the *total*.
+An edge leads from a source to a receiver on a route. Each edge that communicates in the round, a
+contact, adds one term to its receiver's total.
 
 | edges | computed by |
 | --- | --- |
@@ -9,8 +9,8 @@ that communicates in the round. Each contact adds one *term* to its receiver's a
 | within the only device, on a dense graph | `_product`: one matrix product |
 | all others within a device | `_local`: a loop over the contacts |
 
-With `wire_bits`, the loop over the contacts is used only if all workers are on one device, so that no
-replica is rotated twice.
+`wire_bits` quantises a replica after a costly random rotation. So that no replica is rotated twice, it
+uses the loop over the contacts if all workers are on one device, and otherwise only `_fold`.
 """
 
 import dataclasses
@@ -40,7 +40,7 @@ class WeightedSum:
     """A sum over each worker's contacts.
 
     Attributes:
-      weights: the weight of each contact.
+      weights: its function `at(edges)` returns the weight of each edge.
       add: `(total, mine, theirs, weight) -> total` for one leaf, entry by entry. It changes nothing if
         the weight is 0.
       of_differences: whether it adds `weight * (theirs - mine)`, or else `weight * theirs`.
@@ -62,11 +62,12 @@ class WeightedSum:
         local_method = self._method_within_device(tree, totals, round, workers)
         if local_method is None:
             return self._by_routes(totals, tree, round, functools.partial(contacts.is_contact, round))
-        # First come the edges within this device. Its workers compute them together, from one round.
+        # First come the edges within this device. Its workers compute them together, so all of them
+        # take the first one's copy of the round.
         round = for_all_workers(round, self.axis_name)
         add_local = functools.partial(local_method, tree=varying(tree, self.axis_name), round=round)
         totals = varying(totals, self.axis_name)
-        if 0 in round.num_routes:  # the round may be silent
+        if 0 in round.num_routes:  # the static range of how many routes may be in use
             totals = cond(routes_in_use(round).any(), add_local, totals)
         else:
             totals = add_local(totals)
@@ -98,7 +99,7 @@ class WeightedSum:
         if workers.num_devices == 1 and _product.is_dense(round):
             return self._by_product
         # A loop over the contacts saves work only if few workers receive on a route. It is not used for
-        # a graph without edges, or for a route round (no `peer`) in which most workers receive.
+        # a graph without edges, or if a round uses whole routes (no `peer`) on which most receive.
         if not round.graph.receives.any() or (round.peer is None and round.graph.has_full_routes):
             return None
         return self._by_contacts
@@ -139,7 +140,8 @@ class WeightedSum:
         workers = axis.bound(self.axis_name)
         noise = _lattice.shared_noise(round.step)
         leaves = jax.tree.leaves(tree)
-        # Coded leaves are joined, since each rotation is compiled separately.
+        # The large floating-point leaves are quantised (`is_coded`). Those of one dtype are joined,
+        # since each rotation is compiled separately. A leaf of kind None stays separate.
         kinds = [_buckets.kind_of(leaf) if _lattice.is_coded(leaf) else None for leaf in leaves]
         buckets = _buckets.Buckets.vectors(
             leaves, kinds, [_lattice.padded_size(leaf) for leaf in leaves]
@@ -152,7 +154,7 @@ class WeightedSum:
             return message
 
         def term(mine: Array, theirs: Array, weight: Array) -> Array:
-            if _lattice.is_coded(mine):
+            if _lattice.is_coded(mine):  # with `mine` at 0, `theirs - mine` is the estimate
                 theirs = _lattice.estimate_difference(mine, theirs, noise, bits)
                 mine = jnp.zeros_like(theirs)
             return self._term(mine, theirs, weight)
@@ -184,7 +186,7 @@ class WeightedSum:
     def _contacts(self, round: Round) -> _local.Contacts:
         """Returns the round's edges between rows of this device; all others have weight 0."""
         workers = axis.bound(self.axis_name)
-        edges = contacts.candidates(round)
+        edges = contacts.candidates(round)  # a vector of static length that includes all contacts
         is_counted = contacts.is_contact(round, edges)
         if workers.num_devices > 1:
             is_here = edges.receiver // workers.num_replicas == workers.device()
@@ -225,8 +227,8 @@ def _crosses_devices(edges: Edges, workers: Axis) -> Array:
 def _between_devices(round: Round, workers: Axis) -> Round:
     """Returns a round of only those routes that have to carry a message between devices.
 
-    In a route round, which has no `peer`, a route that crosses devices is included even if its workers
-    are inactive. That agrees with how `schedules.traffic` counts it.
+    A round gives either each worker's `peer`, or the `routes` in use. In the second case, a route that
+    crosses devices is included even if its workers are inactive, as `schedules.traffic` counts it.
     """
     graph = round.graph
     if round.peer is None:
@@ -237,7 +239,8 @@ def _between_devices(round: Round, workers: Axis) -> Round:
     else:
         edges = contacts.candidates(round)
         is_remote = contacts.is_contact(round, edges) & _crosses_devices(edges, workers)
+        # `degrees` here counts the remote contacts on each route.
         routes = contacts.degrees(edges.route, is_remote, graph.num_routes) > 0
         max_routes = max(round.num_routes)
     remote_round = Round.of_routes(graph, routes, round.step, range(max_routes + 1))
-    return remote_round.replace(is_common=round.is_common)
+    return remote_round.replace(is_common=round.is_common)  # whether all runs on the mesh share it

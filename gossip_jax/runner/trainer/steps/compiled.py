@@ -3,7 +3,7 @@
 `Single` and `Looped` fuse the gradient, the update and the exchange. `Split` launches them in turn.
 
 A block holds the inputs of several steps, and an index selects one of these steps. The tally holds the
-measurements that each worker accumulates. A silent step is one in which no worker communicates.
+measurements that each worker accumulates.
 """
 
 import abc
@@ -30,7 +30,7 @@ from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.util import awake_clock, xla
 
 _OVER_INDICES = Indexed(rows=None, indices=0)  # pyright: ignore[reportArgumentType]
-"""The `in_axes` of runs that train together on the same resident examples."""
+"""The `in_axes` of a group's batches, if they are indices into examples that stay on the devices."""
 
 
 class Compiled(abc.ABC):
@@ -63,7 +63,7 @@ class Compiled(abc.ABC):
         self._is_group = bool(inputs.shared.key.ndim)  # Runs that train together have a key each.
         # This maps an index to a scalar on the devices, and transfers each index only once.
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
-        sharding = inputs.shared.settings["learning_rate"].sharding
+        sharding = inputs.shared.settings["learning_rate"].sharding  # that of any replicated value
         self._index = jax.ShapeDtypeStruct((), np.int32, sharding=sharding)
         self._has_empty_leaves = any(0 in leaf.shape for leaf in jax.tree.leaves(state))
         self.programs: dict[str, jax.stages.Compiled] = {}
@@ -138,7 +138,7 @@ class Compiled(abc.ABC):
             run_axes = (_OVER_INDICES if isinstance(argument, Indexed) else 0 for argument in stacked)
             function = jax.vmap(function, (*run_axes, OVER_RUNS, *index_axes))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
-        if self._step.holds_one_model:
+        if self._step.holds_one_model:  # The workers of a device share one copy of the parameters.
             over_workers = functools.partial(one_model.map_workers, placement)
         # `jax.pmap` caches its function for ever. So that this does not keep the run alive, the
         # function is reached through a list that is emptied after compiling.
@@ -165,7 +165,7 @@ class Compiled(abc.ABC):
         return leaf if leaf.size else self._placement.scatter(np.empty(leaf.shape, leaf.dtype))
 
     def _memory(self, state: WorkerState, inputs: Inputs) -> Memory | None:
-        """Returns the memory of the arguments, and the most temporary memory of any program."""
+        """Returns the bytes on a device of the arguments, and the most that any program adds."""
         most_temporary_bytes = 0
         for name, program in self.programs.items():
             sizes = program.memory_analysis()
@@ -182,7 +182,7 @@ class Compiled(abc.ABC):
         return Memory(on_device((state, inputs)), most_temporary_bytes)
 
     def _grads_like(self, params: PyTree) -> PyTree:
-        """Returns arrays or shapes like those of a step's stacked gradient."""
+        """Returns arrays or shapes like a stacked gradient. Micro-batches sum in float32 or wider."""
         if self._step.config.training.accumulate == 1:
             return params
         return jax.tree.map(
@@ -308,7 +308,10 @@ class Split(Compiled):
         return state, tally, 1
 
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
-        """Returns `Step.update` for one of the variants of `Step.update_variants`."""
+        """Returns the function `(state, tally, gradient, shared, index) -> (state, tally)`.
+
+        `counts` is the range of how many routes its round may use, or None for a silent step.
+        """
         return functools.partial(self._step.update, counts=counts)
 
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
@@ -317,7 +320,7 @@ class Split(Compiled):
         "gradient" takes two indices: the step's and the micro-batch's. If there are several
         micro-batches, it adds each to a total, which "zero" allocates.
         """
-        gradient = self._step.gradient
+        gradient = self._step.gradient  # (total, state, batches, shared, index, micro_batch) -> total
         batches, shared = inputs
         if self._step.config.training.accumulate == 1:
             without_total = functools.partial(gradient, None)

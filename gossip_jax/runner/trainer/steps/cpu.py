@@ -49,7 +49,7 @@ class InPlace(Split):
 
     @override
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
-        """Returns the update in a form that works in place.
+        """Returns the update in a form that works in place. `counts` is passed on to `Split`.
 
         If a device holds a single row of the state, XLA copies the row before it updates it. XLA does
         not copy a loop's carry, so the update then runs in a loop of one iteration.
@@ -67,7 +67,7 @@ class InPlace(Split):
             return lax.fori_loop(index, index + 1, once, (state, tally))
 
         is_vmapped = self._placement.mesh is None or self._placement.workers_per_device > 1
-        if is_vmapped and not self._step.holds_one_model:
+        if is_vmapped and not self._step.holds_one_model:  # The device has a row for each worker.
             return update
         return in_a_loop
 
@@ -87,7 +87,7 @@ class InPlace(Split):
             # JAX would drop an unused argument, so a select reads `spare`. XLA then drops the select.
             return gradient._replace(grads=optax.tree.where(True, gradient.grads, spare))
 
-        spare = self._grads_like(stacked[0].params)
+        spare = self._grads_like(stacked[0].params)  # The first stacked argument is the `WorkerState`.
         return self._compile(name, in_spare, (spare, *stacked), shared, num_indices)
 
     @override
@@ -124,7 +124,7 @@ class InPlace(Split):
 class ByRow(InPlace):
     """Computes the gradients of a device's workers one by one.
 
-    A convolution that is batched over workers takes twice as long or more, and adapters gain nothing.
+    Batching over workers makes a convolution take twice as long or more, and gains nothing for LoRA.
     No program passes over the other workers' rows, so a step takes time linear in their number.
     """
 
@@ -132,6 +132,7 @@ class ByRow(InPlace):
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
         """Compiles the gradient of one row of each device, and the program that stacks such rows."""
         placement = self._placement
+        # (params, model_state, batches, position, shared, index, micro_batch) -> Gradient
         backward = self._step.backward
         zero = self._number(0)
         self._positions = placement.scatter(np.arange(placement.num_workers, dtype=np.int32))

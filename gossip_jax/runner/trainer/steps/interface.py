@@ -1,7 +1,6 @@
 """`Steps`: all that the loop knows about how steps are launched.
 
-A launch is one call of a compiled program. A block is a range of steps whose inputs are put on the
-devices together. In shapes, W counts workers, K the steps of a block, and B the examples of a batch.
+A block is a range of K steps whose inputs are put on the devices together. B is the batch size.
 """
 
 from typing import NamedTuple, Protocol
@@ -18,12 +17,11 @@ from gossip_jax.runner.trainer.update.step import Shared, Tally
 class Carry(NamedTuple):
     """What each launch hands to the next.
 
-    If S runs train together, stacked values have the shape [W, S, ...]. The fields of `Shared` then
-    have the shape [S, ...], except for `common`.
+    If S runs train together, stacked values have the shape [W, S, ...].
     """
 
     state: WorkerState
-    tally: Tally
+    tally: Tally  # the measurements that each worker accumulates, such as its loss
     step: int  # the number of steps that have been started
     shares: Shares | None = None  # with --balance, how many steps each worker takes
     exchange: exchange_state.ExchangeState = None  # of exchanges that run outside the steps
@@ -34,7 +32,8 @@ class Carry(NamedTuple):
 class Inputs(NamedTuple):
     """What K consecutive steps read, on the devices."""
 
-    batches: PyTree  # [W, K, B, ...], or `Indexed`
+    batches: PyTree  # [W, K, B, ...], or `Indexed`: indices into examples that stay on the devices
+    # The rounds, the key and the settings. If S runs train together, all but `common` are [S, ...].
     shared: Shared
 
 
@@ -73,7 +72,7 @@ class Steps(Protocol):
         ...
 
     def close(self, carry: Carry) -> Carry:
-        """Waits for all that has been started, and frees what a pause does not need."""
+        """Waits for all that has been started, and frees the memory that only training needs."""
         ...
 
 
@@ -88,5 +87,5 @@ class Wrapper:
         self._inner.wait(carry)
 
     def close(self, carry: Carry) -> Carry:
-        """Waits for all that has been started, and frees what a pause does not need."""
+        """Waits for all that has been started, and frees the memory that only training needs."""
         return self._inner.close(carry)

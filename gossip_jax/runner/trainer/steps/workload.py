@@ -35,7 +35,7 @@ class Workload(NamedTuple):
 
 def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
     """Classifies a step by the traced loss of a micro-batch, and the size of a worker's state."""
-    repeated_equations = list(equations(loss, micro_batches))
+    repeated_equations = list(equations(loss, micro_batches))  # each with how often it runs in a step
     names = {equation.primitive.name for equation, _ in repeated_equations}
     # Light steps run in a compiled loop. A step with a convolution is never light, because inside a
     # loop, XLA on CPU computes the convolution's gradient with slow code.

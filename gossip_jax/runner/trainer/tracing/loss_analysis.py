@@ -23,7 +23,7 @@ class Effects(NamedTuple):
       changes_state: whether it changes state that its value reads.
       collects_statistics: whether it changes floating-point state that its value does not read.
       is_random: whether its value depends on random numbers.
-      streams: the paths in the model's state of the keys that advance, by themselves or by a counter.
+      streams: the paths of the random keys in the model's state that advance, alone or by a counter.
     """
 
     changes_state: bool
@@ -106,7 +106,7 @@ class TracedLoss:
         """Returns the leaves of the state that affect training and differ between equal replicas.
 
         Such a leaf is computed from a worker's batch or random numbers, directly or through other
-        leaves. The keys in `streams` must differ, and are left out.
+        leaves. `streams` holds the paths of the random keys that are meant to differ, and are left out.
         """
         if not self._changed:
             return ()
@@ -147,7 +147,7 @@ class TracedLoss:
         return Dependencies(of_leaf, reads_batch, _indices(is_read[:num_leaves]))
 
     def code_of_leaf(self, index: int) -> Hashable:
-        """Returns a cache key, the `Trace.code`, of the operations that compute a leaf's new value."""
+        """Returns a cache key for the operations and constants that compute a leaf's new value."""
         jaxpr, _ = self._part(state=self._only(index))
         return self._trace.with_jaxpr(jaxpr).code
 

@@ -44,6 +44,7 @@ def digest_program(trace: Callable[[], Trace]) -> str:
     """
     try:
         traced = trace()
+        # `code` is equal only for traces with the same operations and constants.
         return cached(("digest", traced.code), functools.partial(_digest, traced))
     except Exception:  # Training reports a user's error, and any primitive may lack a CPU lowering.
         return INCOMPLETE
@@ -73,6 +74,8 @@ def _digest(traced: Trace) -> str:
     if any(_is_callback(equation) for equation in live) or _CALLBACK.search(text):
         digest = INCOMPLETE + digest
 
+    # Another device may round the `computed` constants differently. So `Floats` describes those up to
+    # rounding, and the rest of the program exactly.
     text_without_floats, other_digests, computed = separate(text, jax.tree.leaves(constants))
     if not computed:
         return digest

@@ -1,4 +1,4 @@
-"""Traces a task's functions once for each shape, for the checks, the identity and the steps.
+"""Traces a task's functions once for each shape, to check them, to hash them, and to train with them.
 
 Equal traces compute the same, so a program compiled for one run can serve later runs of the process.
 """
@@ -59,6 +59,7 @@ class Trace:
             results, self._structure = jax.tree.flatten(function(*structure.unflatten(leaves)))
             return results
 
+        # `anew` keeps JAX from reusing the traces that it cached in an earlier call of the trainer.
         with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), retracing.anew():
             traced = jax.jit(flat).trace(*shapes)
             closed = traced.lojax.jaxpr
@@ -145,7 +146,7 @@ class Traces:
         """
 
         def function(steps_done: jax.Array | None, frozen: PyTree, *arguments: PyTree) -> PyTree:
-            task_function = getattr(self._make(frozen).at(steps_done), name)
+            task_function = getattr(self._make(frozen).at(steps_done), name)  # `at` binds the step
             if task_function is None:  # A task need not have a `count`.
                 return None
             return task_function(*arguments)

@@ -63,7 +63,7 @@ def of_batch(
     """Returns the gradient of a batch. Only one micro-batch's activations exist at a time.
 
     Args:
-      of_part: maps the model's state and the index of a micro-batch to that micro-batch's gradient.
+      of_part: `(model_state, index) -> Gradient` of a micro-batch, weighted so that all add up.
       micro_batches: the number of micro-batches.
       params: the parameters, for their shapes.
       model_state: the state before the first micro-batch.
@@ -129,7 +129,8 @@ def of_micro_batch(
 
 
 def _key_of_part(key: Array, num_later: Array | int) -> Array:
-    """Returns a micro-batch's key. The last gets `key` itself; the others differ from any worker's."""
+    """Returns the key of the micro-batch that has `num_later` after it. The last gets `key` itself."""
+    # Workers derive their keys in the same way from their indices, so count down from the largest int.
     other = worker_keys.derived(key, jnp.iinfo(jnp.int32).max - num_later)
     return jnp.where(num_later == 0, key, other)
 

@@ -23,11 +23,12 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
     by_setting: dict[str, dict[str, object]] = {}
     spec = config.spec
     if isinstance(spec, OwnSpec):
+        # The peak rate, the epoch's length and the key are dummies, since the text only names them.
         options = offered(config, learning_rate(config, 1.0, 1), None)
         options["key"] = _Named("the run's key")
         if options.get("learning_rate"):
             options["learning_rate"] = _Named("the run's schedule")
-        if config.varies("alpha"):
+        if config.varies("alpha"):  # by a schedule or a controller
             options["alpha"] = _Named("each step's α")
         user_spec, arguments = spec.arguments(**options)
         by_setting["protocol"] = (
@@ -35,6 +36,7 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
         )
     if config.has_own_compressor:
         reference = config["compressor"]
+        # `sizes` are the `fraction` and `bits` that the user has given, and the defaults of both.
         function, arguments = user_objects.compressor_call(
             reference, config.data.task_dir, *config.sizes
         )
@@ -83,8 +85,8 @@ def warnings(config: Resolved) -> Iterator[str]:
 def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> None:
     """Raises ValueError if a user's factories got other arguments in a stored run with these settings.
 
-    Only the settings in `Resolved.left_to_factories` are taken from the stored run. They may differ as
-    long as the factories get the same arguments.
+    Only `left_to_factories` is taken from the stored run: the description of a user's protocol, and any
+    `fraction` or `bits` not given now. Those may differ as long as the factories get equal arguments.
     """
     stored = {name: typed(name, settings[name]) for name in config.left_to_factories}
     if stored == config.select(stored):

@@ -59,7 +59,7 @@ def healthy_workers(
       local: the placement of these workers.
       stacked: their state. An array has a row for each worker, or one that a device's workers share.
       infinite: the arrays that may hold infinities.
-      jit: compiles a function, and caches the result.
+      jit: a replacement for `jax.jit` that caches what it compiles.
     """
     if not axis.is_on_cpu():
         healthy_rows = jax.device_get(on_own_mesh(jit(_healthy_rows))(stacked, infinite))
@@ -67,6 +67,7 @@ def healthy_workers(
         floats = _float_leaves(stacked)
         healthy_rows = [_healthy_on_host(local.gather(leaf), name in infinite) for name, leaf in floats]
     # `healthy_rows` has a vector for each array. A worker is healthy if its row of every array is.
+    # `for_each_worker` repeats the entry of a row that several workers share.
     return np.all([layout.for_each_worker(rows, local.num_workers) for rows in healthy_rows], axis=0)
 
 

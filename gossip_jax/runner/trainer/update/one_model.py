@@ -96,9 +96,10 @@ def of_micro_batch(
 ) -> Gradient:
     """Returns a worker's result for a micro-batch, with `grads` averaged over the device's workers.
 
-    The arguments are those of `accumulation.of_micro_batch`. With `weighs_workers`, each worker is
-    weighted by the units of its batch.
+    The arguments are those of `accumulation.of_micro_batch`, which runs micro-batch `index` of `batch`.
+    With `weighs_workers`, each worker is weighted by the units of its batch.
     """
+    # `backward` replaces the learner's gradient, so `worker_loss` runs only a forward pass.
     forward = learner._replace(backward=functools.partial(_without_gradient, learner))
 
     def worker_loss(
@@ -136,7 +137,7 @@ def of_micro_batch(
 def _without_gradient(
     learner: Learner, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
 ) -> tuple[PyTree, None]:
-    """Returns the results of the loss, in the form of `Learner.gradient`.
+    """Returns `((loss, aux), None)`, which is the result of `jax.value_and_grad` without the gradient.
 
     The loss of a batch without units is discarded, but a NaN in it would still reach the gradient. So
     such a worker computes on the inputs of a worker that has units.

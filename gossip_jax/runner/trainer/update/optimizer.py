@@ -87,12 +87,12 @@ def make_optimizer(
 
     Args:
       compiled: the settings that are compiled in.
-      traced: the values of `Resolved.traced`.
+      traced: the values of the other settings that a program reads, by name.
       updates_per_epoch: converts the milestones of the learning rate to steps.
       key: the run's key, for protocols that are random themselves. Default: that of `compiled`'s seed.
       usage: how the task's optimizer and wrapper are called.
       inputs: what the optimizer may need of this step. They bypass the protocol.
-      join: combines the local optimizer and the protocol. Default: `decentralise`.
+      join: `(local optimizer, protocol) -> optimizer`. Default: `decentralised`.
       step: the run's step, counted from 1, if the optimizer is made to take it.
     """
     rate, protocol = make_parts(compiled, traced, updates_per_epoch, key, usage)
@@ -157,7 +157,7 @@ def like_a_number(scalar: Any) -> Any:
 
 
 def as_arguments(traced: Mapping[str, Any]) -> dict[str, np.generic]:
-    """Returns the values of `Resolved.traced` as a program takes them, with all digits that JAX has."""
+    """Returns the traced settings as a program takes them: as int32, or in JAX's default float type."""
     float_type = jnp.result_type(float).type
     return {
         name: np.int32(value) if name in _COUNTS else float_type(value)
@@ -173,10 +173,10 @@ def placeholders(compiled: Resolved) -> dict[str, Any]:
 
 
 def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
-    """Returns the options of `Spec.build`, with the run's key and learning rate if it takes them."""
+    """Returns the protocol's options, with the run's key and learning rate if it takes them."""
     spec = config.spec
     options = config.protocol_options
-    info = config.communication.protocol_info
+    info = config.communication.protocol_info  # describes a user's protocol; None for a built-in one
     if spec.needs_key:
         seed = config.training.seed
         # For the seed 0, the key stays None, and the protocol uses `run_key(0)` by default.
@@ -212,8 +212,8 @@ def learning_rate(
     rate = optax.piecewise_constant_schedule(peak, factors) if factors else peak
     end = training.steps or training.epochs * updates_per_epoch
     decay = None
-    if settings.schedule in optimizers.FINAL_RATES:
-        span = settings.decay_for
+    if settings.schedule in optimizers.FINAL_RATES:  # the schedules that decay
+        span = settings.decay_for  # a number of steps, or a percentage of the run
         start = None if span is None else max(end - optimizers.steps_of(span, end), 0)
         decay = optimizers.Decay(settings.schedule, end, start, settings.final_rate)
     warmup_steps = optimizers.steps_of(settings.warmup or 0, end) if warmup is None else warmup
@@ -245,6 +245,7 @@ def local_optimizer(
                 config.task.import_task(), rate, config.own_optimizer_args
             )
             return _called(optimizers.clipped(task_optimizer, clip), usage.accepted, inputs)
+        # `stacked(params)` marks arrays of several layers, which LAMB and the like update one by one.
         stacked = config.task.stacked if settings.layerwise and name in optimizers.LAYERWISE else None
         built_in = optimizers.make(
             name,
@@ -276,7 +277,7 @@ def local_optimizer(
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
         # The run's step sets the rate, since an optimizer's count stops while its worker skips steps.
         current = at_count(extra["round"].step - 1)
-        if usage.injected:
+        if usage.injected:  # Copy the leaves at these paths from a state initialised with this rate.
             new = worker_keys.select(current.init(params), usage.injected)
             old = worker_keys.select(state, usage.injected)
             state = worker_keys.replaced(state, optax.tree.cast_like(new, old))
@@ -313,7 +314,7 @@ def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs:
     The extra arguments that the protocol passes are dropped.
     """
     multi_steps = _accumulation.as_multi_steps(optimizer)
-    if multi_steps is not None:  # `all_reduce` must recognise it
+    if multi_steps is not None:  # It stays an `optax.MultiSteps`, which `all_reduce` must recognise.
         inner = _called(multi_steps.inner_opt, accepted, inputs)
         changed: Any = _accumulation.with_inner_update(multi_steps, inner.update)
         return Optimizer(changed.init, changed.update)

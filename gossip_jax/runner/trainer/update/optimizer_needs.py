@@ -46,7 +46,7 @@ class _Trace(NamedTuple):
 
     result: tuple[PyTree, PyTree]  # the shapes of the updates and the state
     reads_value: bool  # whether the result depends on the loss
-    calls: tuple[str, ...]  # as in `Usage`
+    calls: tuple[str, ...]  # "value_fn", "grad_fn" or "obj_fn", once for each call that the step makes
     code: Hashable  # a cache key for the step's operations and constants
 
 
@@ -61,9 +61,12 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     schedule_code = None
     if task.schedule is not None:
         schedule_code = Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
+    # These flags say how the parameters are laid out, which changes what some optimizers compute.
     marks, structure = jax.tree.flatten(
         [config.task.stacked(params), config.task.outputs_first(params)]
     )
+    # `rate` is compiled in, unless it becomes None and so an argument. `code` is the cache key of the
+    # compiled programs, and `Unique()` is a key that never matches.
     usage = Usage(rate=config.optimization.learning_rate, code=(schedule_code, *marks, structure))
     if task.wrapper is None and task.eval_params is None:
         if not config.data.plain_task:  # A run of an earlier release gives its optimizer no inputs.
@@ -92,7 +95,8 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         with user_code("the task's wrapper"):
             usage, traced = _with_accepted(usage, "accepted_by_wrapper", trace)
         _, task_state = traced.result
-        # Protocols refuse complex arrays, so the wrapper must split them before the protocol gets them.
+        # The wrapper goes around the protocol too, unless that averages gradients. But protocols refuse
+        # complex arrays, so a wrapper must split those before any protocol gets them.
         is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(params))
         usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
     elif config.optimization.clip:  # Clipping makes the optimizer the second link of a chain.
@@ -101,6 +105,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
     )
     if task.eval_params is not None or optimizer.schedule_free_states(task_state):
+        # The model is computed from this state, which is later found by its structure.
         usage = usage._replace(evaluated=jax.tree.structure(task_state))
 
     _require_supported(config, updates_per_epoch, usage, params)
@@ -108,6 +113,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     usage = usage._replace(has_own_pace=has_own_pace)
     if usage.is_around and not optimizer.is_alone(config):
         _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
+        # Only a periodic protocol has `turns`.
         _require_wrapper_fits(config, task_state, local_state, protocol.turns is not None)
 
     # Runs can share a program if the rate can be an argument, and the trace covers all of the code.
@@ -175,7 +181,8 @@ def _of_optimizer(
 
     The optimizer gets a schedule as a function if it can take one, and otherwise as a value.
     """
-    # The count of a worker that skips steps falls behind the run's, so it must not select the rate.
+    # The count of a worker that skips steps falls behind the run's, so it must not select the rate. In
+    # place of the schedule "itself", it gets a "held" one: constant, with the value at the run's step.
     as_function = "held" if schedule_count.may_skip(config) else "itself"
     try:
         return _with_accepted(usage._replace(schedule=as_function), "accepted", trace)
@@ -242,7 +249,7 @@ def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, p
                 f"{options[0]} exchanges the parameters outside the optimizer's step, so it does not "
                 f"work with a task's wrapper or eval_params, or with a schedule-free optimizer"
             )
-    if optimizer.is_alone(config):
+    if optimizer.is_alone(config):  # No protocol changes the parameters.
         return
     if "value_fn" in usage.calls:
         raise ValueError(
@@ -326,7 +333,7 @@ def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_per
 
     graph = config.communication.graph
     routes = config.communication.routes
-    takes_turns = routes == "in_turn" or (graph == "base" and routes is None)
+    takes_turns = routes == "in_turn" or (graph == "base" and routes is None)  # a time-varying topology
     if (is_periodic or config["period"] > 1 or takes_turns) and wrapper_has(discards_steps):
         raise ValueError(
             f"{what} with a period or with routes in turn: it discards the result of some steps, and "

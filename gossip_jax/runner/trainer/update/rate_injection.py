@@ -36,7 +36,7 @@ def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs
     Raises:
       ValueError: the rate of the first step reaches later steps through another part of the state.
     """
-    if usage.schedule != "value":
+    if usage.schedule != "value":  # The optimizer takes the schedule as a function.
         return usage
 
     def init(rate: Array, params: PyTree) -> PyTree:
@@ -47,7 +47,7 @@ def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs
     def reads_rate(path: KeyPath) -> bool:
         """Returns whether a leaf of the initial state depends on the first argument, the rate."""
         is_wanted = jax.tree.map_with_path(lambda other, _: other == path, initial.result)
-        _, is_read = initial.part(is_wanted)
+        _, is_read = initial.part(is_wanted)  # whether the wanted results depend on each argument leaf
         return is_read[0]
 
     injected = [
@@ -80,9 +80,9 @@ def require_known_rate(
     while the run's rate is constant. The other arguments are those of `with_injected`.
     """
     rate, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
-    if protocol.origin:
+    if protocol.origin:  # the name and the arguments of the built-in factory that made it
         _, arguments = protocol.origin
-    else:
+    else:  # what a user's factory would get, with a dummy rate and no key
         arguments = optimizer.offered(config, 1.0, None)
     if arguments.get("learning_rate") is None or optimizer.is_alone(config):
         return

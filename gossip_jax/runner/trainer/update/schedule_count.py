@@ -83,6 +83,7 @@ def _grows_by_one(step: Trace, index: int) -> bool:
     `step` maps the state and the parameters to the leaves of the next state.
     """
     leaf = step.result[index]
+    # This jaxpr computes only that leaf, and takes only the argument leaves that `is_read` marks.
     jaxpr, is_read = step.part([other == index for other in range(len(step.result))])
     is_number = leaf.ndim == 0 and jnp.issubdtype(leaf.dtype, jnp.number)
     if not is_number or sum(is_read) != 1 or not is_read[index]:

@@ -3,10 +3,7 @@
 `steps/` compiles them, so they run only while JAX traces. `Step.on_batch` is the place to start.
 
 A batch's units are what its loss is a mean over, such as tokens. A task's `count` gives their number.
-A `correcting` protocol, such as corrected gossip, learns a correction of every step from its exchanges.
-The pull is the change by which such an exchange moves a worker towards its peers.
 A traced setting, such as the learning rate, is an argument of the programs, and is not compiled in.
-A route is a permutation of the workers over which a round sends. A silent round uses none.
 """
 
 import dataclasses
@@ -128,7 +125,7 @@ class Step:
       config: the settings that are compiled in.
       learner: `(frozen, step=1) -> Learner`, the task's functions with these frozen parameters.
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
-      usage: how the task's optimizer and wrapper are called.
+      usage: how to call the task's optimizer, and its wrapper, such as `optax.contrib.schedule_free`.
       values: the names of the additional values that the loss returns, sorted.
       shared: the indices of the leaves of the model state that are averaged with the gradients.
       once_a_step: the leaves of the model state that micro-batches do not advance.
@@ -153,13 +150,16 @@ class Step:
 
     @property
     def turns(self) -> Turns | None:
-        """When a periodic protocol exchanges, for a placeholder period. See also `RunSpec.turns`."""
+        """The steps at which the protocol exchanges, or None if its rounds decide that.
+
+        The period is a placeholder. `RunSpec.turns` has a run's true period.
+        """
         _, protocol = self._parts
         return protocol.turns
 
     @property
     def correcting(self) -> Correcting | None:
-        """The parts of a protocol that corrects every step."""
+        """The functions of a protocol that corrects every step, as corrected gossip does; else None."""
         _, protocol = self._parts
         return protocol.correcting
 
@@ -177,7 +177,7 @@ class Step:
         Unlike `averages_until`, it also recognises a built-in protocol from a user's factory.
         """
         _, protocol = self._parts
-        name, arguments = protocol.origin or ("", {})
+        name, arguments = protocol.origin or ("", {})  # of the built-in factory that made it, if any
         if name == "all_reduce":
             return math.inf
         if name == "post_local_sgd" and arguments.get("start"):
@@ -190,6 +190,7 @@ class Step:
         config = self.config
         if config.communication.protocol != "all_reduce":
             return False
+        # `usage.calls` is not empty if the optimizer evaluates the loss or the gradient again.
         if config["wire_dtype"] or config.training.layer_metrics or self.usage.calls:
             return False
         return self._multi_steps_updates(1) is None
@@ -204,7 +205,7 @@ class Step:
         If the optimizer computes further gradients, as SAM does, and the protocol averages gradients,
         the result is a tuple with the shapes of each gradient.
         """
-        if self.usage.is_around:
+        if self.usage.is_around:  # The protocol is inside the wrapper, and gets what that passes on.
             rate, _ = self._parts
             params = optimizer_needs.inside_wrapper(self.config, rate, params)
         num_extra_gradients = self.usage.calls.count("grad_fn")
@@ -256,9 +257,9 @@ class Step:
         The value is the possible numbers of routes in the variant's rounds, or None if it is silent.
         """
         counts = rounds.num_routes
-        if self.config.exchanges_apart:
+        if self.config.exchanges_apart:  # The exchanges have a program of their own.
             return {"silent": None}
-        if self.turns is not None:
+        if self.turns is not None:  # The step's number decides, whatever routes its round has.
             return {"silent": None, "exchange": counts}
         if not self.config.spec.needs_schedule or 0 not in counts:
             return {"exchange": counts}
@@ -276,13 +277,14 @@ class Step:
             joined = optimizer.decentralised(self.config, _with_widened_state(local), protocol)
             return Optimizer(joined.init, lambda updates, state, *_, **__: (updates, state))
 
+        # These are dummies for optax's extra arguments, such as `value` and `value_fn`.
         inputs = optimizer_needs.stand_ins(jnp.zeros((), self.usage.value_dtype or float))
         full_optimizer = self._optimizer(traced, None, inputs, join)
-        with equal_starts():
-            if self.usage.is_around:
+        with equal_starts():  # The replicas are equal, so a protocol's `init` need not send anything.
+            if self.usage.is_around:  # `join` does not see a wrapper that goes around the protocol.
                 full_optimizer = _with_widened_state(full_optimizer)
             state: PyTree = full_optimizer.init(params)
-        if self.usage.evaluated is not None:
+        if self.usage.evaluated is not None:  # The model is computed from the optimizer's state.
             model_of = functools.partial(optimizer.eval_params, self.config, self.usage)
             jax.eval_shape(model_of, params, state)  # A faulty `eval_params` fails before training.
             state = Trained(jax.tree.map(jnp.copy, params), state)
@@ -416,6 +418,7 @@ class Step:
         micro_batches = self.config.training.accumulate
         arguments = (learner, micro_batches, params, model_state, batch, key, index, self.once_a_step)
         if self.holds_one_model:
+            # `plain_task` is False only in runs of earlier releases.
             return one_model.of_micro_batch(*arguments, weighs_workers=self.config.data.plain_task)
         return accumulation.of_micro_batch(*arguments)
 
@@ -432,7 +435,7 @@ class Step:
         """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
         round = _at_step(shared.rounds, index)
         # A silent step gets a round without the run's graph, so that all graphs share its program. A
-        # user's protocol gets the round that was drawn, marked as having no routes: `range(1)`.
+        # user's protocol gets the round that was drawn, with 0 as its only count of routes: `range(1)`.
         if counts is None and not isinstance(self.config.spec, OwnSpec):
             round = silent_round(round.num_workers, round.step)
         else:
@@ -459,9 +462,9 @@ class Step:
         """Runs one of the protocol's exchanges outside the steps, on a snapshot of the parameters.
 
         Returns:
-          The result and the protocol's new state. For a `correcting` protocol, the result is the pull
-          towards the peers. With `--overlap` it is a correction to add later, unless the exchange
-          `is_at_once`. Otherwise it is the new parameters.
+          The result and the protocol's new state. For corrected gossip, the result is the *pull*: the
+          change that moves this worker towards its peers. With `--overlap` it is a change to add later,
+          unless the exchange `is_at_once`. Otherwise it is the new parameters.
         """
         _, protocol = self.parts(traced, key)
         if protocol.correcting is not None:
@@ -477,7 +480,7 @@ class Step:
 
     @retracing.anew()
     def learn(self, state: PyTree, pull: PyTree, weight: Array, step: Array, traced: Traced) -> PyTree:
-        """Returns the state of a `correcting` protocol after a pull has arrived."""
+        """Returns the state of corrected gossip, with its correction updated by an exchange's pull."""
         _, protocol = self.parts(traced)
         correcting = protocol.correcting
         assert correcting is not None
@@ -520,6 +523,7 @@ class Step:
                 grads = accumulation.scaled(grads, weight)
             return optax.tree.cast_like(grads, params)
 
+        # `inputs` are optax's extra arguments. Without `gradient_at`, their functions remain dummies.
         value = pooled.loss.astype(self.usage.value_dtype or float)
         inputs = dict(optimizer_needs.stand_ins(value))
         if gradient_at is not None:
@@ -539,7 +543,7 @@ class Step:
         def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
             if self.config.exchanges_apart:
                 return optax.chain(local, _between_exchanges(protocol))
-            if is_silent and protocol.turns is not None:
+            if is_silent and protocol.turns is not None:  # `idle` has the same state, and no exchange.
                 return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
             return optimizer.decentralised(self.config, local, protocol)
 
@@ -575,6 +579,8 @@ class Step:
           `grads` in the mean. The weight is None if all count equally. The gradient stays as it is if
           the workers never average, or if no units are counted and the optimizer reads no loss.
         """
+        # Runs of earlier releases, in which `plain_task` is False, weight all workers equally.
+        # `value_dtype` is None unless the optimizer reads the loss.
         is_counted = gradient.units is not None and self.config.data.plain_task
         if not self.averages_until or not (is_counted or self.usage.value_dtype):
             return gradient, None
@@ -590,7 +596,10 @@ class Step:
         return pooled, (weight if is_counted else None)
 
     def _with_shared_mean(self, model_state: PyTree, weight: Array | None, round: gj.Round) -> PyTree:
-        """Averages the `shared` leaves of a model state, with the weights of the workers' gradients."""
+        """Averages the `shared` leaves of a model state, with the weights of the workers' gradients.
+
+        Counters and flags take their maximum. A worker of weight 0 only receives.
+        """
         factor = jnp.float32(1) if weight is None else weight
 
         def combined(leaves: shared_state.Leaves) -> shared_state.Leaves:
