@@ -144,7 +144,8 @@ class Compiled(abc.ABC):
         # function is reached through a list that is emptied after compiling.
         holder = [function]
         in_axes = (*stacked_axes, None, *index_axes)
-        mapped = over_workers(lambda *arguments: holder[0](*arguments), in_axes, 0)
+        donate_argnums = 0
+        mapped = over_workers(lambda *arguments: holder[0](*arguments), in_axes, donate_argnums)
         indices = [self._index] * num_indices
         compiled = self._add(name, mapped, *stacked, shared, *indices)
         holder.clear()

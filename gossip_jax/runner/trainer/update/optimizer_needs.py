@@ -113,8 +113,8 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     usage = usage._replace(has_own_pace=has_own_pace)
     if usage.is_around and not optimizer.is_alone(config):
         _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
-        # Only a periodic protocol has `turns`.
-        _require_wrapper_fits(config, task_state, local_state, protocol.turns is not None)
+        is_periodic = protocol.turns is not None
+        _require_wrapper_fits(config, task_state, local_state, is_periodic)
 
     # Runs can share a program if the rate can be an argument, and the trace covers all of the code.
     rate_as_argument = _with_traced_rate(usage, trace, traced)
@@ -240,7 +240,9 @@ def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before:
 def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
     """Raises ValueError if the protocol or an option would change what the optimizer does."""
     protocol = flag("protocol", config.communication.protocol)
-    if usage.accepted_by_wrapper is not None or usage.evaluated is not None:
+    has_wrapper = usage.accepted_by_wrapper is not None
+    has_eval_params = usage.evaluated is not None
+    if has_wrapper or has_eval_params:
         options = [flag(name) for name in ("asynchronous", "overlap", "balance") if config[name]]
         if config.exchanges_apart:
             options.append(f"{flag('participation')} or {flag('worker_weights', 'examples')}")

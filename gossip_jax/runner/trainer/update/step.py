@@ -240,7 +240,9 @@ class Step:
 
         Returns None if the optimizer is no `optax.MultiSteps`, or if the task has a wrapper.
         """
-        if self.config.optimization.optimizer != OWN or self.usage.accepted_by_wrapper is not None:
+        is_built_in = self.config.optimization.optimizer != OWN
+        has_wrapper = self.usage.accepted_by_wrapper is not None
+        if is_built_in or has_wrapper:
             return None
         rate, _ = self._parts
         local = optimizer.local_optimizer(self.config, rate, self.usage)
