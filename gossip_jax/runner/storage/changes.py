@@ -1,12 +1,8 @@
 """Detects changes of code or data, by comparing a run's stored identity with the present one.
 
 An identity consists of named parts, such as "loss" or "training data", each with a digest. A part that
-cannot be compared is reported as unknown, and never counts as equal.
-
-A run's provenance has a `Start` for each time that it began or resumed. Three kinds of evidence go with
-the digests. A sketch and an outline summarise a part's floats, so that rounding can be told from an
-edit. A reading is a digest of the batches that a worker has read. A replay runs a part again on what
-the run has recorded, and compares the results.
+cannot be compared is reported as unknown, and never counts as equal. What runs on the host is compared
+by a replay: it runs again on the inputs that the run has recorded, and must give the recorded results.
 """
 
 import contextlib
@@ -44,6 +40,7 @@ Start = Mapping[str, Any]
 """An entry of a run's provenance, which describes its start or one resumption.
 
 Its "identity" is a list: one identity for all workers, or one for each process with its "workers".
+`described` returns such an identity.
 """
 
 # The packages whose versions can change the digest of a program.
@@ -125,7 +122,8 @@ def described(identity: Identity) -> dict[str, Any]:
     parts = identity.parts(batch_size)
     digests = {name: str(digest) for name, digest in parts.items()}
     entry: dict[str, Any] = {"batch_size": batch_size, "parts": digests}
-    if identity.is_own:
+    if identity.is_own:  # the task is a user's, and not built in
+        # This is a digest of `Dataset.about`, or None if that holds a checksum of the data.
         entry["about"] = identity.data.description
     floats_by_part: dict[str, Floats] = {}
     for name, digest in parts.items():
@@ -133,16 +131,18 @@ def described(identity: Identity) -> dict[str, Any]:
         if floats is not None:
             floats_by_part[name] = floats
     if identity.is_own or floats_by_part:
+        # Sketches and outlines are inexact summaries of floats, which tell rounding from an edit.
         entry["device"] = provenance.device()
         entry["sketches"] = {name: floats.sketch for name, floats in floats_by_part.items()}
         entry["outlines"] = {name: list(floats.outline) for name, floats in floats_by_part.items()}
-    if identity.scored_within:
+    if identity.scored_within:  # the size of a scored batch, if a metric depends on the batch
         entry["scored_within"] = identity.scored_within
     return entry
 
 
 def warning(identity: Identity) -> str | None:
     """Returns a warning if a new run has parts that a resumption could not compare, or else None."""
+    # A version that the user has named for the dataset stands for all that cannot be compared.
     if identity.data.has_version and identity.is_own:
         return None
     parts = identity.parts(identity.config.training.micro_batch)
@@ -157,7 +157,8 @@ def warning(identity: Identity) -> str | None:
 def starts_in(notes: Mapping[str, Any]) -> list[Start]:
     """Returns the provenance in a checkpoint's notes, in the form that a record has.
 
-    The last entry receives the controller's decisions, the readings of the data and the faults so far.
+    The last entry receives the controller's decisions, the digests of the batches that were read, and
+    the list of workers that became non-finite.
     """
     *previous, last = notes["provenance"]
     logged_entries = {
@@ -180,7 +181,7 @@ def since(
       present: the present identity of those workers, with the run's seed and length.
       workers: the workers to compare.
       any_order: whether a built-in dataset's examples may come in another order.
-      replays: whether to read the data again, and to ask the controller and `finish` again.
+      replays: whether to read the data again, and to call the controller and `Task.finish` again.
     """
     starts = [_with_accepted(start) for start in starts]
     workers = set(workers)
@@ -188,7 +189,7 @@ def since(
 
     # Each worker is compared with the latest stored identity that includes it.
     unmatched_workers = set(workers)
-    known_by_checksum = set(workers)  # the workers whose data has no stored description
+    known_by_checksum = set(workers)  # the workers with no stored digest of `Dataset.about`
     has_same_description = True
     for start in reversed(starts):
         for stored in start.get("identity", ()):
@@ -239,7 +240,7 @@ def has_same_training_data(starts: Sequence[Start], present: Identity, worker: i
     """
     last = _with_accepted(starts[-1])
     stored = _first_identity(last)
-    if stored.get("about") is None:
+    if stored.get("about") is None:  # Without a digest of `Dataset.about`, checksums are compared.
         stored_data = earlier.with_checksum(last.get("data", {}), present.about)
         checksums = provenance.identities_by_worker(stored_data, 1).values()
         return provenance.identity(present.about) in checksums
@@ -250,7 +251,7 @@ def has_same_training_data(starts: Sequence[Start], present: Identity, worker: i
         return False
     if of_parts(last, stored, parts, present).changed:
         return False
-    # Data that varies between readings (None), or may only be rounded differently, counts as the same.
+    # Data that varies each time it is read (None), or may differ only by rounding, counts as the same.
     try:
         return _reads_the_same([last], present, {worker}) is not False
     except _RoundingError:
@@ -264,7 +265,7 @@ def of_split(start: Start, present: Identity, num_held_out: int) -> Changes:
     if start.get("validated_on_test") or start.get("validation_examples", num_held_out) != num_held_out:
         return Changes(("number of held-out examples",))
     stored = _first_identity(start)
-    # Without a description of the data, only its checksum can be compared.
+    # Without a digest of `Dataset.about` on both sides, only the data's checksum can be compared.
     if stored.get("about") is None or present.data.description is None:
         has_other = _has_other_data([start], present, {0}, any_order=False)
         return Changes(("data",) if has_other else ())
@@ -313,7 +314,8 @@ def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, present: Ide
     doubts: list[tuple[str, str]] = []  # each part that rounding may have changed, with the reason
     for name, digest in parts.items():
         old_digest = stored["parts"].get(name, "")
-        # The run has no digest of these columns if they were in a file, or were not yet compared.
+        # Such a part covers the columns that lie in memory beside a memory-mapped file. The run has no
+        # digest of them if they were in a file too, or if its release did not compare them.
         if name in IN_MEMORY and not old_digest:
             continue
         if old_digest != digest and INCOMPLETE not in (old_digest, digest):
@@ -363,11 +365,15 @@ def _replay(name: str, starts: Sequence[Start], present: Identity, workers: Set[
 
 
 def _reads_the_same(starts: Sequence[Start], present: Identity, workers: Set[int]) -> bool | None:
-    """Replays the training data: the workers' batches must match the stored readings."""
+    """Replays a stream or a source: each worker must read the batches that it read in the run.
+
+    A `Reading` is the digest of one worker's batches. Data in arrays, or with a version, needs none.
+    """
     stored = msgspec.convert(starts[-1].get("readings", {}), dict[int, Reading], str_keys=True)
     readings = {worker: stored[worker] for worker in sorted(workers & stored.keys())}
     if not (readings and present.data.needs_readings):
         return True
+    # To limit the time of a replay, a reading of level k covers only one step in 2**k.
     level = max(reading.level for reading in readings.values())
     if level:
         log.info(f"comparing an even sample of the training data: one step in {2**level}")
@@ -385,7 +391,10 @@ class _RoundingError(ValueError):
 
 
 def _require_same_rounding(starts: Sequence[Start], recorded: Sketch, replayed: Sketch) -> None:
-    """Raises _RoundingError if a device of the run may have rounded the data unlike the present one."""
+    """Raises _RoundingError if a device of the run may have rounded the data unlike the present one.
+
+    `recorded` and `replayed` summarise the same batches, as read in the run and now, and they differ.
+    """
     after = Computed(Floats(sketches.to_text(replayed)), provenance.device())
     for start in starts:
         for stored in start.get("identity", ()):
@@ -411,7 +420,7 @@ def _decides_the_same(starts: Sequence[Start], present: Identity, workers: Set[i
 
 
 def _finishes_the_same(starts: Sequence[Start], present: Identity, workers: Set[int]) -> bool | None:
-    """Replays the task's `finish`: it must turn the recorded totals into the same scores."""
+    """Replays `Task.finish`: it must turn the recorded sums of `Task.score` into the same scores."""
     recorded = _latest(starts, "totals")
     replayed = finish_samples.replay(recorded, present.finish)
     if finish_samples.are_close(recorded, replayed):
@@ -444,16 +453,16 @@ def answers(starts: Sequence[Start], present: Identity) -> list[list[float]]:
 
 
 def baseline(starts: Sequence[Start], present: Identity) -> dict[str, Any]:
-    """Returns the present results of `finish` and of the controller.
+    """Returns what `Task.finish` and the controller now answer to a run's recorded inputs.
 
-    They replace the recorded ones once changes are accepted.
+    Once changes are accepted, these go into the provenance, and later replays must match them.
     """
     replacements: dict[str, Any] = {}
     totals = _latest(starts, "totals")
     if totals:
         try:
             replacements["totals"] = finish_samples.replay(totals, present.finish)
-        except ValueError:  # an edited score has other totals
+        except ValueError:  # the recorded sums do not fit an edited `score`
             replacements["totals"] = []
     with contextlib.suppress(ValueError):
         controller_answers = answers(starts, present)
@@ -561,7 +570,7 @@ def _has_other_data(
         if "data" not in start:
             continue
         data = earlier.with_checksum(start["data"], present.about)
-        # The default differs from None, so that two absent checksums are unequal.
+        # The default is 0 and not None, so that two absent checksums are unequal.
         unordered_checksum = data.get("unordered_sha256", 0)
         if any_order and unordered_checksum == present.about.get("unordered_sha256"):
             data = present.about

@@ -69,8 +69,9 @@ class _Entry(NamedTuple):
 class MetricBlocks:
     """The earlier metrics of a run's checkpoints, in files that are written once.
 
-    A file holds consecutive validations, and is named by its checksum. So several processes and several
-    histories can share the folder. A checkpoint's notes list its files, and hold the latest metrics.
+    A file holds consecutive validations, and is named by its checksum. So several processes can share
+    the folder, even if their metrics differ. A checkpoint's notes list its files, and hold the latest
+    metrics.
     """
 
     def __init__(self, checkpoints: Path):
@@ -79,7 +80,10 @@ class MetricBlocks:
         self._written: dict[int, tuple[str, list[Any]]] = {}
 
     def without_earlier(self, notes: dict[str, Any]) -> tuple[dict[str, Any], Callable[[], None]]:
-        """Returns the notes to store, and a function that writes the files that they newly need."""
+        """Returns the notes to store, and a function that writes the files that they newly need.
+
+        In those notes, the names of the files, "metric_blocks", replace the earlier metrics.
+        """
         metrics = notes.get("metrics", [])
         names: list[str] = []
         unwritten: list[tuple[int, str, list[Any], bytes]] = []
@@ -107,7 +111,7 @@ class MetricBlocks:
         return stored, write_new
 
     def with_earlier(self, notes: dict[str, Any]) -> dict[str, Any]:
-        """Returns stored notes with all their metrics. The note `gaps` names any unusable files."""
+        """Returns stored notes with all their metrics, and in "gaps" a message for each lost file."""
         names = notes.pop("metric_blocks", None)
         if not names:
             return notes

@@ -288,6 +288,7 @@ class Checkpoints:
             )
 
         def previous() -> Position:
+            """Finds the checkpoint before this one, which only the notes of old formats need."""
             earlier = [saved for saved in self.positions() if saved < position]
             return max(earlier, default=Position())
 
@@ -395,8 +396,11 @@ class Checkpoints:
             self._delete(self.path / f"{name}{_REPLACED}")
 
     def _write(self, folders: dict[str, leaves.Arrays], notes: bytes) -> None:
-        """Writes all folders, emptying the argument as it goes, and then commits them."""
-        # The mean replica is the last part. It is committed first, so that a reader that finds a
+        """Writes all folders under temporary names, and then commits them.
+
+        It empties `folders` as it goes, so that the arrays can be freed once they are written.
+        """
+        # Callers list the mean replica last. It is committed first, so that a reader that finds a
         # worker's part also finds the mean.
         names = list(reversed(folders))
         name = ""  # after an error, the folder that has failed

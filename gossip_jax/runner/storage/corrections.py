@@ -23,10 +23,10 @@ def since(starts: Sequence[Mapping[str, Any]], step: Step) -> list[str]:
     if release >= _CORRECTED_IN:
         return []
     sentences = []
-    if step.usage.has_own_pace:
+    if step.usage.has_own_pace:  # the optimizer's count is not the run's step, as in `optax.MultiSteps`
         sentences.append(
             "the learning rate now follows the run's steps, not the count of the task's optimizer"
         )
-    if step.once_a_step.leaves:
+    if step.once_a_step.leaves:  # the leaves of the model state that micro-batches do not advance
         sentences.append("the model state now advances once a step, not once a micro-batch")
     return sentences

@@ -223,6 +223,7 @@ def write_folder(
     arguments |= {name: value for name, value in options.items() if value is not None}
     with staged_beside(path) as staged:
         staged.mkdir()
+        # This calls `task.export(params, staged)`, with the further arguments that it names.
         adapter.call_of(
             task, variables.get("frozen"), "export", variables["params"], staged, **arguments
         )

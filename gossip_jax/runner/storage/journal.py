@@ -58,7 +58,7 @@ class Journal:
     Args:
       setup: the run.
       checkpoints: its checkpoints.
-      has_directory: False for a table's runs, which keep no checkpoint for its validation score.
+      has_directory: False for a table's runs, which keep no checkpoint of their best epoch.
 
     Attributes:
       metrics: one entry for each validated epoch.
@@ -85,8 +85,8 @@ class Journal:
         """Keeps the best epoch in memory, to be written before the next checkpoint unless it is beaten.
 
         Returns False if the epoch must be saved at once: a copy would take much memory, other
-        processes have a part of it, the run takes snapshots for a supervisor, or the epoch's score
-        changes if the run ends here.
+        processes have a part of it, the run keeps in-memory snapshots for recovery, or an exchange of
+        --overlap is pending, which changes the epoch's score if the run ends here.
         """
         setup = self.setup
         processes = setup.engine.processes
@@ -117,6 +117,7 @@ class Journal:
         if progress.exchange is None:
             candidates.append(progress.position)
         epochs = [epoch for epoch, offset in candidates if not offset]
+        # The save deletes all earlier checkpoints but the previous one and the `spared` ones.
         spared = [Position(epoch) for epoch in self.ranking.worth_keeping(epochs)]
         spared += [position for position in saved if self.is_kept(position)]
         if processes.size > 1:
@@ -145,6 +146,7 @@ class Journal:
             return
         held, arrays, num_faults = self._held
         self._held = None
+        # Within an epoch there is no score, and a pending exchange may yet change it.
         has_final_score = not current.offset and current.exchange is None
         is_beaten = has_final_score and self.ranking.best([held.epoch, current.epoch]) != held.epoch
         if held.position < current.position and not is_beaten:
@@ -187,6 +189,7 @@ class Journal:
     def notes(self, progress: Progress) -> dict[str, Any]:
         """Returns everything that resuming needs besides the workers' state, as JSON values."""
         weights = self.setup.mean_weights(progress)
+        # If the run's end has completed a pending exchange, a longer run resumes from before that.
         progress = progress.resumable
         return {
             "settings": self._settings(),
@@ -243,7 +246,8 @@ class Journal:
         if name is not None:
             self.provenance[0][parts.RUN_ID] = name
         elif not self.has_directory:
-            # A table's run has no START_ID, and may share its start time with the rest of its group.
+            # Other runs go by the random name of their first start. A table's run has no such name,
+            # and may share its start time with the rest of its group.
             self.provenance[0][parts.RUN_ID] = secrets.token_hex(8)
         return progress
 
@@ -264,7 +268,7 @@ class Journal:
             self.setup.log.other_bytes.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
         self._add_provenance(progress, str(accepted))
-        if accepted:
+        if accepted:  # Later comparisons expect what the changed `finish` and controller answer now.
             self.provenance[-1] |= changes.baseline(starts, self.setup.identity)
         # The readings are digests of what the workers have read, so they do not hold for other data.
         has_other_data = accepted.concerns("training data") or "data" in accepted.changed
@@ -310,12 +314,15 @@ class Journal:
         try:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self._settings()
-            # Whether the reader or the task has changed is decided by the run's identity.
+            # The version of the file reader and the task's description may differ. The digests of the
+            # code and data, which are compared separately, show whether that changes the run.
             may_differ = {*names_that_may_change(), "reader", "task_info"}
             if notes["settings"].get("share_statistics") is None:  # a resumed run may have to set it
                 may_differ.add("share_statistics")
             changeable = {name: expected[name] for name in may_differ & expected.keys()}
             stored = upgrade(notes["settings"]) | changeable
+            # Some settings matter only through the arguments that a user's protocol or compressor
+            # factory gets. They count as equal here, and `require_same` compares those arguments.
             left_to_factories = {name: stored[name] for name in self.setup.config.left_to_factories}
             records.require_equal(path, portable(stored), portable(expected | left_to_factories))
             factory_arguments.require_same(self.setup.config, stored, path)
@@ -327,13 +334,17 @@ class Journal:
         return notes
 
     def _with_totals(self) -> list[dict[str, Any]]:
-        """Returns the provenance, after storing in it the totals that the task's `finish` has seen."""
+        """Returns the provenance, after storing in it some calls of `Task.finish`, as "totals".
+
+        A resumed run repeats those calls, to find out whether that function has changed.
+        """
         recorded = self.setup.log.finish_samples.recorded
         if recorded:
             self.provenance[-1]["totals"] = recorded
         return self.provenance
 
     def _settings(self) -> dict[str, Any]:
+        """Returns the settings that affect the result, with JAX's numerical ones if not standard."""
         return self.setup.config.settings() | numerics.unusual()
 
     def _inactive(self, progress: Progress, are_present: bool) -> dict[str, int]:
@@ -345,7 +356,10 @@ class Journal:
         }
 
     def _add_provenance(self, progress: Progress, accepted: str = "") -> None:
-        """Appends the entry that describes this start. All processes must call it."""
+        """Appends the entry that describes this start. All processes must call it.
+
+        `accepted` describes the changes of code or data that the user has allowed, if any.
+        """
         setup = self.setup
         began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         entry = {"from_epoch": progress.epoch, "began": began}
@@ -379,7 +393,7 @@ class Journal:
             code_digest = digest_of(task, setup.config.data.task_dir)
             if code_digest:
                 entry["source"] = code_digest
-        arguments = factory_arguments.of(setup.config)
+        arguments = factory_arguments.of(setup.config)  # those of a user's protocol and compressor
         if arguments:
             entry["arguments"] = arguments
         entry["validation_examples"] = number_of(setup.validation)
@@ -476,6 +490,7 @@ class Ranking:
 
     def has_mean(self, metrics: EpochMetrics) -> bool:
         """Returns whether a validation scored the mean replica. Across hosts, not all do."""
+        # `mean_age` is the number of steps since the mean replica was last scored.
         return not metrics.mean_age and f"validation_{self.metric.name}_aggregate" in metrics.scores
 
     def held_out(self, epoch: int) -> HeldOut:

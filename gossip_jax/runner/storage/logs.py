@@ -19,7 +19,7 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
 Write = Callable[[int, dict[str, float]], object]
-"""Logs scalars, by name, at a step."""
+"""`write(step, scalars)` logs scalars, by name."""
 
 _PACKAGES: dict[LogName, str] = {"tensorboard": "tensorboardX", "wandb": "wandb"}
 

@@ -84,7 +84,10 @@ def start_save(
     notes: dict[str, Any],
     spared: Collection[Position],
 ) -> None:
-    """Starts to save this process's share of a checkpoint. All processes must call it."""
+    """Starts to save this process's parts of a checkpoint. All processes must call it.
+
+    The save deletes all earlier checkpoints but the previous one and the `spared` ones.
+    """
     engine = setup.engine
     stacked = local_arrays(setup, progress)
     if len(engine.local_workers) == setup.config.training.workers:
@@ -101,7 +104,7 @@ def start_save(
         for worker, arrays in by_worker.items():
             parts[of_worker(worker)] = arrays
     mean = progress.mean
-    if mean is not None and checkpoints.is_owner:
+    if mean is not None and checkpoints.is_owner:  # each disk has one owner
         # If a local replica equals the mean, its arrays are already on the host.
         equal_states = [by_worker[worker] for worker in mean.equals if worker in by_worker]
         if equal_states and equal_states[0]:
@@ -119,13 +122,14 @@ def start_save(
 def local_arrays(setup: RunSpec, progress: Progress) -> leaves.Arrays:
     """Returns the stacked state of this process's workers, in memory that no step overwrites."""
     snapshots = setup.engine.processes.snapshots
-    if snapshots:
+    if snapshots:  # the states were already copied to the host, for recovery
         assert snapshots.position == progress.position
         arrays = snapshots.arrays()
     else:
         fetched = states.local_leaves(setup.engine, progress.resumable.state)
         is_last = progress.epoch == setup.config.training.epochs  # no step follows, so views suffice
         arrays = {name: leaf if is_last else leaves.owned(leaf) for name, leaf in fetched}
+    # If the run's end has completed a pending exchange, `arrays` hold the state from before that.
     if progress.before_end is not None:
         only_params = WorkerState(progress.state.params, (), ())
         for name, final in states.local_leaves(setup.engine, only_params):

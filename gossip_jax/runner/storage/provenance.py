@@ -74,12 +74,16 @@ def versions() -> dict[str, str]:
 
 
 def identity(data: Mapping[str, Any]) -> str:
-    """Returns a key that identifies a dataset: its checksum if it has one, since files get renamed."""
+    """Returns a key for a `Dataset.about`: only its checksum if it has one, since files get renamed."""
     return strict_json.dumps(data.get("sha256", data))
 
 
 def identities_by_worker(data: Mapping[str, Any], num_workers: int) -> dict[str, str]:
-    """Returns the `identity` of each worker's data. Processes that stream may have different files."""
+    """Returns the `identity` of each worker's data, by the worker's index as a string.
+
+    `data` is a stored `Dataset.about`. Processes that stream may have different files, so it may have a
+    checksum for each worker, in "by_worker".
+    """
     if "by_worker" not in data:
         return dict.fromkeys([str(worker) for worker in range(num_workers)], identity(data))
     return {worker: identity({"sha256": checksum}) for worker, checksum in data["by_worker"].items()}
@@ -106,7 +110,7 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
 def _differ_by_rounding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Returns whether two entries describe in-memory data that differs only by rounding."""
     # "identity" lists the digests of the task's parts for each process, and the first process's are
-    # compared. Its "about" describes the data, and is there only for a user's task.
+    # compared. Its "about" is a digest of `Dataset.about`, and is there only for a user's task.
     before = first.get("identity", [{}])[0]
     after = second.get("identity", [{}])[0]
     if before.get("about") is None or before["about"] != after.get("about"):

@@ -99,7 +99,8 @@ def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _
 
     Args:
       path: the record's file.
-      upgraded: converts the file's content to a record's if it has an earlier form, or returns None.
+      upgraded: `upgraded(content)` gets the file's JSON value. It returns that value in today's form if
+        it has an earlier one, and otherwise None.
 
     Raises:
       ValueError: it is damaged, was edited, or has another format.

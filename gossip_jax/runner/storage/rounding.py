@@ -36,6 +36,7 @@ class Computed(NamedTuple):
 
 def device_of(start: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
     """Returns the device of a stored identity. Before 0.12.0, only its platform is known."""
+    # An item of "devices" has the form "PLATFORM:ID MODEL".
     return identity.get("device") or start["devices"][0].partition(":")[0]
 
 

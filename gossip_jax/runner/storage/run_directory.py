@@ -43,7 +43,7 @@ SET_ASIDE = "set-aside-"
 
 _COPIED = (
     "checkpoints",
-    *get_args(LogName),
+    *get_args(LogName),  # the folders of TensorBoard and W&B
     "shards.png",
     "metrics.jsonl",
     "result.json",
@@ -74,7 +74,11 @@ def require_free(path: Path) -> None:
 
 
 def _is_in_the_way(entry: Path) -> bool:
-    """Returns whether an entry of a directory prevents a new run from starting there."""
+    """Returns whether an entry of a directory prevents a new run from starting there.
+
+    Lock files and other temporary entries, whose names begin with `LOCK`, do not. Nor do the remains of
+    an interrupted write of `config.json`.
+    """
     # An empty folder for checkpoints is allowed, since the user may have linked it to another disk.
     if entry.name == "checkpoints" and entry.is_dir():
         return not all(child.name.startswith(LOCK) for child in entry.iterdir())
@@ -222,7 +226,7 @@ class RunDirectory:
         # The first checkpoint is complete before the next epoch's metrics are written, so metrics of a
         # later epoch prove that it existed. By default, the first epoch is the first to be saved.
         if checkpoint_every is None:
-            is_missing = len(epochs) > 1
+            is_missing = len(epochs) > 1  # `epochs` has those of the last two lines
         else:
             last_epoch = max(epochs, default=0)
             is_missing = 0 < checkpoint_every < last_epoch

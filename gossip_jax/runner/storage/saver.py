@@ -150,7 +150,8 @@ class Saver:
     def confirm_first(self) -> None:
         """Confirms the first save, if not yet done. Call it at a pause, before the journals change.
 
-        `RunDirectory.require_checkpoints` relies on the first save preceding later metrics.
+        The metrics of a later epoch then prove that a checkpoint was written, so a resumed run can tell
+        that its checkpoints are missing (`RunDirectory.require_checkpoints`).
         """
         if self._is_first_unconfirmed:
             self.confirm()
@@ -194,21 +195,22 @@ class Saver:
     def _is_due(self, epoch: int, is_last: bool) -> bool:
         """Returns whether this process votes for a checkpoint at the end of an epoch."""
         settings = self._settings
-        checkpoint_every = settings.checkpoint_every
+        checkpoint_every = settings.checkpoint_every  # in epochs; 0 is never, and None is by time
         if self._saved_at is None and any(journal.is_unsaved for journal in self._journals):
             return True  # the processes have changed, and no checkpoint of theirs holds the state
         if any(journal.is_kept(Position(epoch)) for journal in self._journals):
             return True
-        has_short_last_interval = bool(
+        # With --steps, an epoch has `eval_every` steps, but the last one may be shorter.
+        has_short_last_epoch = bool(
             settings.steps and settings.eval_every and settings.steps % settings.eval_every
         )
         if (
-            has_short_last_interval
+            has_short_last_epoch
             and epoch == settings.epochs - 1
             and self._keeps_last
             and checkpoint_every != 0
         ):
-            return True  # the last interval is shorter, so an extension continues from here
+            return True  # a longer run would continue from here, to train that epoch in full
         if checkpoint_every is not None:
             return bool(checkpoint_every) and (is_last or epoch % checkpoint_every == 0)
         return is_last or self._saved_at is None or self._is_time()
@@ -218,6 +220,7 @@ class Saver:
         if not self._keeps_last:
             return False
         (progress,) = runs
+        # The state is None if workers on Ray have not sent theirs.
         if progress.offset or progress.state is None or self._settings.checkpoint_every == 0:
             return False
         candidates = sorted(self._best_epochs | {progress.epoch})

@@ -21,6 +21,7 @@ States = dict[int, WorkerState]
 def to_host(engine: Engine, stacked: WorkerState) -> States:
     """Returns the states of this process's workers. On CPU, they are views that training overwrites."""
     program = engine.program
+    # `to_local` selects this process's rows, and `program.local` is the `Placement` of its workers.
     return split(program.local.gather(program.to_local(stacked)), engine.local_workers)
 
 
@@ -32,7 +33,7 @@ def copy_to_host(engine: Engine, stacked: WorkerState) -> States:
 
 
 def local_leaves(engine: Engine, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
-    """Yields each stored leaf with a row for each of this process's workers. On CPU, they are views."""
+    """Yields each leaf by name, with a row for each of this process's workers: on CPU, as a view."""
     program = engine.program
     for name, leaf in leaves.raw(program.to_local(stacked)).items():
         yield name, layout.for_each_worker(program.local.gather(leaf), program.local.num_workers)
@@ -108,9 +109,9 @@ def restart_workers(
 ) -> States:
     """Returns the states after some workers have copied a healthy one's. All processes must call it.
 
-    The parts of the protocol's state that `Spec.kept_at_restart` names are not copied. They stay as
-    they are in `states`, or get their initial values if the worker is not in `states`. Random streams
-    in the state get new keys.
+    The parts of the protocol's state that hold a conserved sum or a message in flight are not copied
+    (`Spec.kept_at_restart`). They stay as they are in `states`, or get their initial values if the
+    worker is not in `states`. Random streams in the state get new keys.
     """
     if not workers:
         return states

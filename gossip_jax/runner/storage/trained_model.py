@@ -115,6 +115,7 @@ class TrainedModel:
     def has_same_source(self) -> bool:
         """Whether the task is the one that the run names, imported from files with the same code."""
         reference = self._reference
+        # `given` is a task that was passed as an object, and `text` is the value of `--task`.
         if reference is None or reference.given or reference.text != self.config.data.task:
             return False
         digest = digest_of(reference.text, reference.directory)
@@ -173,7 +174,8 @@ class TrainedModel:
     def replicas(self) -> Iterator[tuple[int | None, dict[str, np.ndarray]]]:
         """Yields the leaves of the mean replica, under None, and those of each worker on this machine.
 
-        It needs the memory of a few replicas, however many workers there are.
+        `self.worker` must be None. It needs the memory of a few replicas, however many workers there
+        are.
         """
         yield None, self._mean_replica()
         saved = self._checkpoint
@@ -399,7 +401,7 @@ class TrainedModel:
         if stored is None:
             return None
         weights = np.array(stored, np.float32)[self.workers]
-        # All weights are 0 if none of these workers took part in the period. They then count equally.
+        # All weights are 0 if `--participation` sampled none of these workers. They then count equally.
         return weights if weights.any() else None
 
     def _mean_replica(self) -> dict[str, np.ndarray]:
@@ -440,6 +442,7 @@ class TrainedModel:
             frozen = jax.tree.map(_as_trained, adapter.spec(self._reference, None).frozen())
             if not has_frozen(self.provenance, frozen):
                 self._require_unchanged(Changes(("frozen parameters",)))
+        # Fine-tuning holds bfloat16 weights as uint16 bits, which get their true dtype back here.
         return registry.frozen_for_export(self.config.data.task, frozen)
 
     def require_same_model(self) -> None:
@@ -495,6 +498,7 @@ class TrainedModel:
             return trees["params"], trees.get("state", {})
 
         def init(key: jax.Array, frozen: PyTree) -> WorkerState:
+            # The task's functions are made without a dataset, which `init` does not need.
             params, state = adapter.spec(reference, None).make(None, frozen=frozen).init(key)
             return WorkerState(params, (), state)
 

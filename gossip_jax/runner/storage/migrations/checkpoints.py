@@ -74,13 +74,17 @@ def upgrade_leaves(
 def upgrade_notes(
     notes: dict[str, Any], number: int, previous: Callable[[], Position]
 ) -> dict[str, Any]:
-    """Adds the notes that format `number` lacks. `previous` finds the checkpoint before this one."""
+    """Completes a checkpoint's JSON metadata with the entries that format `number` lacks.
+
+    `previous` returns the position of the checkpoint before this one.
+    """
     if number <= 5:
         notes = {"decisions": [], "other_bytes": None, "bytes_unneeded": None} | notes
     if number > 4:
         return notes
     defaults = {"faults": [], "isolated": {}, "lost": {}, "exchange": None, "shares": None}
-    # Up to format 3 nothing was marked as confirmed, but each save waited for the one before it.
+    # "confirmed" is the last position that all processes have saved. Formats up to 3 do not store it,
+    # but each save waited for the one before it, so it is the previous checkpoint's.
     return defaults | {"confirmed": previous(), "loss": msgspec.to_builtins(EpochLoss())} | notes
 
 
@@ -94,6 +98,7 @@ def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any
     )
     if "shares" in cursor:
         history = tuple((step, tuple(shares)) for step, shares in cursor["shares"])
+        # Those runs did not weight the mean replica by the shares.
         progress = progress._replace(shares=Shares(history, weigh_mean=False))
     step = setup.engine.steps_done(progress)
     delay = setup.config.communication.overlap

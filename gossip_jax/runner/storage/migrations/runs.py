@@ -1,10 +1,9 @@
 """Reads what earlier releases stored of a run: its config, result, claims and provenance.
 
-The provenance has an entry for each *start*: the first one, and each resumption. Today an entry holds
-an *identity*, the digests of all that the result depends on, or a list of them if the processes differ.
-Up to 0.8.0, it holds digests of source code and a sample of the frozen parameters instead. A *claim* is
-the file by which a process reserves a table's run. A protocol's *revision* increases when a correction
-changes its results.
+The provenance has an entry for each *start*: the first one, and each resumption. Today an entry lists
+*identities*, one for all processes or one for each: the digests of all that the result depends on. Up
+to 0.8.0, it holds digests of source code and a sample of the frozen parameters instead. A protocol's
+*revision* increases when a correction changes its results.
 """
 
 import collections
@@ -69,7 +68,7 @@ def upgrade_result(content: Any, run: Path, config: Callable[[], Resolved]) -> d
 
 
 def upgrade_claim(content: bytes) -> bytes:
-    """Returns a claim as JSON, or raises ValueError.
+    """Returns as JSON the file by which a process claims a table's run, or raises ValueError.
 
     Release 0.7.0 wrote three words, and added a fourth to release the claim.
     """
@@ -145,15 +144,16 @@ def with_checksum(stored: Mapping[str, Any], present: Mapping[str, Any]) -> Mapp
 
 
 def _code_digest(name: str, config: Resolved) -> str:
-    """Returns the digest of the graph or source file that a setting names, or "" for an object."""
+    """Returns the digest of the graph or source file that a setting names, or "" if it has none."""
     value = config[name]
     directory = config.data.task_dir
     if name == "graph":
         return f"{hash(user_objects.graph(value, directory, config['workers'])):08x}"
+    # An object that was passed from Python, as a `Given` or as the task, has no file to digest.
     is_task_object = name == "task" and config.data.task_object is not None
     if isinstance(value, user_objects.Given) or is_task_object:
         return ""
-    user_objects.find(name, value, directory, object)  # `digest_of` knows only imported code
+    user_objects.find(name, value, directory, object)  # imports the file, which `digest_of` needs
     return loading.digest_of(value, directory) or ""
 
 
@@ -163,6 +163,7 @@ def upgrade_parts(parts: Mapping[str, Any], protocol: str) -> dict[str, Any]:
     The part "revision" is the task's revision, a dot, and the protocol's. Once it equals the present
     one, the run can be resumed. `is_outdated` says whether the correction affects its results.
     """
+    # Quasi-global momentum had its revision 2 before identities were stored.
     if protocol not in ("corrected_gossip", "local_sgd", "push_sum", "gosgd"):
         return dict(parts)
     return {**parts, "revision": re.sub(r"\.1$", ".2", parts["revision"])}
@@ -181,6 +182,7 @@ def is_outdated(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, A
     equivalent = {SPECS[protocol].revision}  # the revisions that give the present results
     rate_changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
     has_constant_rate = settings["schedule"] == "constant" and not any(rate_changes)
+    # The gain of corrected gossip is None if it is derived for each step.
     has_gain = settings.get("gain") is not None
     has_constant_gain = has_gain and not _has_missed_workers(settings, provenance)
     has_no_wire_dtype = settings.get("wire_dtype") is None

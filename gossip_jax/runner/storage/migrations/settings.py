@@ -88,7 +88,7 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         is_unset = value is None or value is False
         if is_known or not is_unset:
             settings[name] = value
-    for name in names_of("result"):
+    for name in names_of("result"):  # the settings that affect the result
         if name not in settings and name not in REQUIRED:
             settings[name] = EARLIER.get(name, as_json(FIELDS[name].default))
     # Below, a setting that `stored` lacks shows that the run is older than that setting.
@@ -175,7 +175,7 @@ def kept_defaults(
         earlier |= BEFORE_0_9_0
         for name in _THESIS.keys() & config.spec.defaults:
             earlier[name] = _THESIS[name]
-        if config.spec.is_of_every_update:
+        if config.spec.is_of_every_update:  # the protocol needs communication at nearly every step
             earlier["p"] = 1 / 32
         if config.spec.defaults.get("momentum") == 0:
             # A momentum that a table set for all rows also applied to such a protocol.
@@ -226,18 +226,22 @@ def describe_kept(
 
 
 def _may_hold_out_unscored(start: Mapping[str, Any]) -> bool:
-    """Returns whether `holds_out_tenth` may have withheld examples that no validation scores."""
+    """Returns whether `holds_out_tenth` may have withheld examples that no validation scores.
+
+    That setting holds out a tenth of the training set, even if a validation scores only
+    `MOST_VALIDATED` of those examples, or scores the test set instead.
+    """
     return start.get("validation_examples") == MOST_VALIDATED or "validated_on_test" in start
 
 
 def _split_before_0_12_0(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the settings of the validation split, which a run and its cursor did not yet store."""
+    """Returns the settings of the validation split, which a run did not yet store."""
     has_published_split = registry.is_published(
         settings["task"], settings["dataset"], settings["text_file"]
     )
     return {
         "holds_out_tenth": not has_published_split,
-        # The round trip gives the origin's `Cursor` its default for `holds_out_tenth`.
+        # A branch's "origin" holds its parent's `holds_out_tenth`. The round trip adds the default.
         "origin": as_json(typed("origin", settings["origin"])),
     }
 
@@ -245,6 +249,7 @@ def _split_before_0_12_0(settings: Mapping[str, Any]) -> dict[str, Any]:
 def _implied_before_0_9_0(settings: dict[str, Any]) -> dict[str, Any]:
     """Returns the values that a run from before 0.9.0 had without storing them."""
     implied: dict[str, Any] = {}
+    # With 9 to 16 workers, the default routes were then matchings, and not pairs.
     has_peers = settings["peers"] in ("uniform", "pairing") and not settings["asynchronous"]
     if has_peers and settings["routes"] is None and 8 < typed("workers", settings["workers"]) <= 16:
         spec = SPECS.get(settings["protocol"])

@@ -58,7 +58,7 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     """Returns the run before its first step, and a note of what it took. All processes must call it.
 
     Args:
-      setup: a run with an `origin`.
+      setup: a run whose setting `origin` names the parent's checkpoint.
       initial: that run as it would start without one. Its state is freed.
 
     Raises:
@@ -69,6 +69,8 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     config = setup.config
     engine = setup.engine
     parent = ParentCheckpoint(config, engine.processes)
+    # `divided` names the leaves of the optimizer and of the protocol that may be kept. Its `restarted`
+    # names the types of the optimizer's states that may not, since they may change the learning rate.
     divided = optimizer_state.divided(setup)
     params = leaves.by_name(engine.worker_state.params)
     lasting_names = [
@@ -200,7 +202,8 @@ def _match_protocol(
     if not is_same or config.spec.conserved or config.spec.follows_learning_rate:
         return {}
     params = leaves.by_name(setup.engine.worker_state.params)
-    # `Trained.params`, at which gradients are taken, would be mistaken for outer parameters.
+    # If gradients are taken at another point than the model, as with a schedule-free optimizer, that
+    # point is in `.opt_state.params`. It would be mistaken for outer parameters.
     candidates = {
         name: leaf for name, leaf in stored.items() if not name.startswith(".opt_state.params")
     }
@@ -262,7 +265,9 @@ def _initialised(setup: RunSpec, stored: Mapping[int, Arrays]) -> dict[int, Arra
     models = states.to_devices(
         setup.engine, {worker: model_of(arrays) for worker, arrays in stored.items()}
     )
-    # `Step.init` takes the parameters, the model state, and the settings of `Resolved.traced`.
+    # `Step.init` takes the parameters, the model state, and the settings that are not compiled in, such
+    # as the learning rate: the second of `init_arguments`. `holders` is the `Placement` with a worker
+    # for each row of the parameters, since the workers of a device may share one.
     init = program.holders.map(program.step.init, in_axes=(0, None, None))
     stacked = init(models.params, (), init_arguments(setup)[1])._replace(model_state=models.model_state)
     initial_states = states.to_host(setup.engine, stacked)
@@ -287,6 +292,8 @@ def _collect(
     # The mean is the first state plus the mean difference from it, so equal leaves stay bit-exact.
     first: Arrays = {}
     shift: Arrays = {}
+    # `arrays` is None except in the process of rank `holder`, and `send` returns None except in the
+    # receiving process.
     for worker, holder, arrays in parent.read(homes):
         if arrays and any(np.isnan(leaf).any() for leaf in _of_model(arrays).values()):
             raise ValueError(
@@ -331,7 +338,10 @@ def _difference(leaf: np.ndarray, other: np.ndarray) -> np.ndarray:
 
 
 def _describe(config: Resolved, parent: ParentCheckpoint, note: Mapping[str, Any]) -> list[str]:
-    """Returns lines on what the run takes from its parent, and on the settings in which they differ."""
+    """Returns lines on what the run takes from its parent, and on the settings in which they differ.
+
+    `note` is the one that `start` returns. The lines call the parent the source.
+    """
     if note["replicas"] == "own":
         replicas = "each worker keeps its replica"
         gone = sorted(set(range(config["workers"])) - set(parent.active))

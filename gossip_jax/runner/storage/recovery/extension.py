@@ -58,6 +58,7 @@ def refusal(setup: RunSpec, stored: Mapping[str, Any]) -> str | None:
     config = setup.config
     old_num_steps = _stored_num_steps(setup.engine, stored)
     new_num_steps = setup.batches.num_steps
+    # Only the task's own learning-rate schedule is checked.
     if new_num_steps <= old_num_steps or config["schedule"] != OWN:
         return None
     schedule = config.task.import_task().schedule

@@ -57,7 +57,7 @@ class Part(NamedTuple):
     """A snapshot or a checkpoint's folder, as one process can read it."""
 
     process: int
-    name: str | None  # the name of the checkpoint's part; None for a snapshot
+    name: str | None  # such as "worker-3", or `WHOLE` for all workers; None for a snapshot
     run: str  # the run's name
     history: History
     confirmed: Position  # up to here, all processes were known to hold the history
@@ -274,7 +274,8 @@ def on_disk(
     workers_by_name[WHOLE] = list(range(num_workers))
     notes_by_part: dict[Part, dict[str, Any]] = {}
     for position, name in checkpoints.contents():
-        workers = workers_by_name.get(name, [])  # `mean` and `replica-N` hold no worker's whole state
+        # The folders `mean` and `replica-N` hold only a model, and so no worker's whole state.
+        workers = workers_by_name.get(name, [])
         if not (checkpoints.is_owner or set(workers) & set(own)):
             continue
         try:

@@ -93,8 +93,8 @@ def _are_all_healthy(group: RunGroup, runs: Sequence[Progress]) -> bool:
     state = run_groups.stacked(group.engine, runs)
     if not _unhealthy(group.engine, state, measurements.Infinite()):  # an empty set allows no infinity
         return True
-    expected = group.infinite()
-    return bool(expected) and not _unhealthy(group.engine, state, expected)
+    initially_infinite = group.infinite()
+    return bool(initially_infinite) and not _unhealthy(group.engine, state, initially_infinite)
 
 
 def _recover_run(journal: Journal, after: Progress, began: Position) -> Progress:
@@ -190,12 +190,16 @@ def _nonfinite_workers(setup: RunSpec, progress: Progress) -> list[int]:
     if not suspects:
         return []
     # Only now is it worth finding out which infinities were there from the start.
-    expected = infinite(setup)
-    return unhealthy(expected) if expected else suspects
+    initially_infinite = infinite(setup)
+    return unhealthy(initially_infinite) if initially_infinite else suspects
 
 
 def _unhealthy(engine: Engine, state: WorkerState, expected: measurements.Infinite) -> list[int]:
-    """Returns the workers whose part of a stacked state holds NaN or an unexpected infinity."""
+    """Returns the workers whose part of a stacked state holds NaN or an unexpected infinity.
+
+    `expected` is the set of the paths of the arrays that may hold infinities, such as masks. All
+    processes must call this function: each checks its workers, and the barrier gathers the answers.
+    """
     program = engine.program
     local = measurements.healthy_workers(program.local, program.to_local(state), expected, program.jit)
     is_healthy = np.concatenate(engine.processes.barrier("the check for NaN", local.tolist()))
@@ -255,7 +259,11 @@ class _Replay:
         return after, first_steps
 
     def _origins(self, steps: dict[int, int]) -> dict[int, int]:
-        """Returns the workers that diverged first and by themselves, not through a peer's values."""
+        """Returns the workers that diverged first and by themselves, not through a peer's values.
+
+        `steps` and the result give each worker's first non-finite step. If the protocol cannot leave
+        workers out of an exchange, all that diverged first count.
+        """
         first_step = min(steps.values())
         earliest = {worker: step for worker, step in steps.items() if step == first_step}
         if len(earliest) == 1 or not self._setup.config.spec.tolerates_dropout:
@@ -328,6 +336,7 @@ def _restart_workers(journal: Journal, progress: Progress) -> Progress:
         setup.engine, states.restart_workers(setup, finite_states, waiting, progress.workers)
     )
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
+    # Corrected gossip's corrections must sum to zero over the workers, including the restarted ones.
     return corrections.centred(setup, progress._replace(state=state, isolated=isolated))
 
 

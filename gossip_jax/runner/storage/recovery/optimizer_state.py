@@ -1,6 +1,5 @@
-"""Divides a branch's optimizer state into what it may take from its parent, and what restarts.
+"""Divides a branch's optimizer state into what it may take from its parent run, and what restarts.
 
-A *branch* is a new run that starts from a checkpoint of another run, its parent.
 A branch has the learning rate that its settings name, so it takes no **clock**: a number in the state
 that is not computed from gradients or parameters, such as a step count or a factor that decays. If a
 clock steers the updates, the rest of its transformation's state starts again with it. A count that only
@@ -28,7 +27,7 @@ from gossip_jax.runner.trainer.update.optimizer import Optimizer, nodes_of
 from gossip_jax.runner.trainer.update.step import SeparateState, Trained
 from gossip_jax.schedules.rounds import silent_round
 
-# The counts of these states do more than correct a bias, but they set no learning rate.
+# These states are kept: their counts do more than correct a bias, but set no learning rate.
 _UNSCHEDULED = (
     optax.ScaleByAdamState,
     optax.ScaleByAdanState,
@@ -44,7 +43,7 @@ _UNSCHEDULED = (
 class Divided(NamedTuple):
     """The names of the leaves that a branch may keep, and the types of the states that it may not."""
 
-    optimizer: list[str]  # the leaves of the local optimizer and of the `Trained` wrapper
+    optimizer: list[str]  # the local optimizer's, and the point of the gradients if it is not the model
     protocol: list[str]
     restarted: list[str]  # the types of the states that start again, other than plain schedules
 
@@ -64,7 +63,8 @@ def divided(setup: RunSpec) -> Divided:
     value = jax.ShapeDtypeStruct((), step.usage.value_dtype or jnp.float32)  # the loss
 
     def local_optimizer(value: Array) -> Optimizer:
-        stand_ins = optimizer_needs.stand_ins(value)
+        """Returns the run's optimizer, with `_local_only` in place of `decentralise`."""
+        stand_ins = optimizer_needs.stand_ins(value)  # for what it needs of a batch, such as the loss
         return optimizer.make_optimizer(
             step.config,
             setup.config.traced,
@@ -94,10 +94,10 @@ def divided(setup: RunSpec) -> Divided:
 
     # `bare` has the shapes of the state without a protocol, and `named` the names of those leaves.
     bare = jax.eval_shape(lambda value, params: local_optimizer(value).init(params), value, like.params)
-    if isinstance(whole, Trained):
-        trained, joined = whole
+    if isinstance(whole, Trained):  # gradients are taken at another point than the model
+        gradient_point, joined = whole
     else:
-        trained = ()
+        gradient_point = ()
         joined = whole
     named = jax.tree.map(without_protocol, bare, joined, is_leaf=lambda node: isinstance(node, _Local))
     shapes = leaves.by_name(like)
@@ -105,14 +105,14 @@ def divided(setup: RunSpec) -> Divided:
     trace = Trace(update, value, count, like.params, like.params, jax.tree.map(shapes.get, named))
     restarted = _restarted(trace, named, shapes)
 
-    # A branch also takes no pending result of an exchange, and no count of a schedule or of a
-    # schedule-free optimizer.
+    # A branch also takes no pending result of an exchange of --overlap (`SeparateState.correction`),
+    # and no count of a schedule or of a schedule-free optimizer.
     separate_states = nodes_of(joined, lambda node: isinstance(node, SeparateState))
     pending_corrections = [state.correction for state in separate_states]
     counts = [state.step_count for state in optimizer.schedule_free_states(named)]
     schedules = nodes_of(joined, _is_schedule)
     left_out = set(jax.tree.leaves((pending_corrections, counts, schedules))) | set(restarted)
-    optimizer_names = set(jax.tree.leaves((trained, named)))
+    optimizer_names = set(jax.tree.leaves((gradient_point, named)))
     lasting_names = [name for name in jax.tree.leaves(whole) if name not in left_out]
     return Divided(
         optimizer=[name for name in lasting_names if name in optimizer_names],
@@ -142,6 +142,7 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
         If `with_updates` is set, an input also counts if it affects the updates.
         """
         marks = jax.tree.structure(trace.result[1]).unflatten(name in wanted for name in names)
+        # `part` eliminates dead code, given a Boolean for the updates and one for each state leaf.
         _, is_read = trace.part((with_updates, marks))
         return is_read
 

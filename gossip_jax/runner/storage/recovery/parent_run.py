@@ -6,9 +6,8 @@ processes must call these functions. They never change the parent run.
 A parent run that still trains deletes its older checkpoints. So the chosen one is **held**: linked or
 copied into a folder of the new run or of its table, which then stands for the parent run.
 
-A table's folder of held checkpoints is its **shelf**. A run's **origin** records which checkpoint it
-started from, and its **cursor** the place in the parent's order of the data. Messages call the parent
-run the *source*.
+A run's setting `origin` records which checkpoint it started from. Messages call the parent run the
+*source*.
 """
 
 import contextlib
@@ -81,6 +80,7 @@ class ParentCheckpoint:
         self._process = processes.ids[processes.rank]
         # The parts that this process can read, each with its run's checkpoints and its notes.
         self._local_parts: dict[Part, tuple[Checkpoints, dict[str, Any]]] = {}
+        # `init_folders` replaces `init_from` if that is a table's row, or once the checkpoint is held.
         given = config["init_folders"] or config["init_from"]
         local_folders, _ = split_step(given)
         local_parts: list[tuple[Part, int | None]] = []
@@ -142,7 +142,9 @@ class ParentCheckpoint:
                     opened = checkpoints.open(self._state.position, part.name or WHOLE)
                 except DamagedCheckpointError as error:  # which names the folder that holds it
                     raise ValueError(f"step {self.step} of {self.folder}: {error}") from error
-                stored = opened.arrays("")
+                stored = opened.arrays("")  # the empty prefix selects all
+                # A finished run may also hold the parameters from before its last exchange, for
+                # resuming. A branch takes the final ones.
                 arrays = {
                     name: leaf for name, leaf in stored.items() if not name.startswith(BEFORE_END)
                 }
@@ -234,9 +236,10 @@ def _hold(config: Resolved, folder: Path, processes: ProcessGroup = SINGLE_PROCE
 def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tuple[str, ...]:
     """Returns the `init_folders` with which all runs of a table start from the same checkpoint.
 
-    The first process that asks holds that checkpoint below `shelf`, also for other processes and for
-    later commands, by which time the parent run may have been deleted. If the parent run is unusable,
-    `given` is returned, so that each run reports the error.
+    `given` has the folders that `init_from` stands for, and `shelf` is the table's folder of held
+    checkpoints. The first process that asks holds the checkpoint there, also for other processes and
+    for later commands, by which time the parent run may have been deleted. If the parent run is
+    unusable, `given` is returned, so that each run reports the error.
 
     Raises:
       OSError: the checkpoint cannot be copied.
@@ -378,7 +381,7 @@ def with_origin(
             return Resolved.unchecked(config, init_folders=(str(folder),))
         return config
     if not is_given:
-        if processes.is_branch:
+        if processes.is_branch:  # some process gave --init-from, but none that is present
             problem = f"the process that gave {flag('init_from')} has left before the run began"
             agreement.refuse(processes, f"{problem}: start all processes again", ())
         return config
@@ -431,9 +434,13 @@ def _has_same_data(
 
 
 def _cursor(parent: ParentCheckpoint, config: Resolved, dataset: Dataset) -> Cursor:
-    """Returns the place in the parent's order of the data at which a run with `config` continues."""
+    """Returns the place in the parent's order of the data at which a run with `config` continues.
+
+    A `Cursor` describes that order, and counts the steps and the examples that were read in it. Its
+    `resized` is None, or the number of workers and the cursor from before that number last changed.
+    """
     parent_config = parent.config
-    initial_cursor = parent_config.cursor
+    initial_cursor = parent_config.cursor  # where the parent began, if it is itself a branch
     if initial_cursor is None:  # the parent run read its data from the start
         epoch_steps = _steps_per_epoch(parent.notes)
         # The length of the parent's epoch, in steps and in examples.

@@ -95,7 +95,7 @@ def before(journal: Journal, position: Position) -> Progress:
         chosen = survey.before(position)
         if not chosen.parts:
             initial = initial_progress(journal.setup)
-            if journal.setup.config["origin"] is None:
+            if journal.setup.config["origin"] is None:  # the run did not start with --init-from
                 return initial
             progress, _ = branching.start(journal.setup, initial)
             return progress
@@ -115,7 +115,8 @@ class _Survey:
 
     Attributes:
       parts: the parts of all processes, without those that were found damaged.
-      cut_short: this process's parts from which an extended run cannot continue.
+      cut_short: this process's parts from which a run with more `--steps` cannot continue, since they
+        end a shorter run between two validations.
     """
 
     def __init__(self, journal: Journal, name: str | None = None):
@@ -173,8 +174,8 @@ class _Survey:
     def resume(self, chosen: State) -> Progress:
         """Continues the journal from a state, and returns the run there.
 
-        A state without parts is the run's start. The run then begins, from its parent run if it has
-        one, and keeps the name that a directory or a part already gives it.
+        A state without parts is the run's start. The run then begins, from `--init-from` if it has an
+        "origin", and keeps the name that a directory or a part already gives it.
         """
         journal = self._journal
         for warning in _warnings(self._setup, chosen, self.parts):
@@ -194,8 +195,8 @@ class _Survey:
         if reason:
             remedy = extension.how_to_branch(journal.checkpoints.path.parent)
             agreement.refuse(self._processes, f"{reason}: {remedy}", ())
-        for gap in notes.get("gaps", ()):
-            log.warning(gap)
+        for message in notes.get("gaps", ()):  # one for each lost file of earlier metrics
+            log.warning(message)
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
         parts_to_read = self._parts_to_read(chosen).values()
         num_on_disk = len([part for part in parts_to_read if part.name is not None])
@@ -251,6 +252,7 @@ class _Survey:
         )
         isolated = {worker: step for worker, step in progress.isolated.items() if worker not in joined}
         progress = progress._replace(state=stacked, isolated=isolated)
+        # Corrected gossip's corrections must sum to zero over the workers, including those that join.
         return corrections.centred(setup, progress) if joined else progress
 
     def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
@@ -269,7 +271,7 @@ class _Survey:
             starts, setup.identity, setup.engine.local_workers, replays=not is_survivor
         )
         if processes.has_restarted or any(part.name is None for part in chosen.parts):
-            # A live run must not end over a change that is uncertain.
+            # A live run, which a process has left or joined, must not end over an uncertain change.
             local_changes = local_changes._replace(unknown=())
         answers = processes.gather(
             (local_changes, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"

@@ -33,6 +33,7 @@ def take(journal: Journal, progress: Progress) -> None:
     metadata = _metadata(journal, progress, snapshots.position)
     # A save in progress reads its arrays from the snapshot, which is about to be overwritten.
     journal.checkpoints.wait_until_read()
+    # JAX aborts all trainers as soon as one is lost, which must not cut this write short.
     with surviving_aborts():
         # No process gives up its old snapshot until all have reached the new position.
         journal.setup.engine.processes.barrier(BARRIER)
