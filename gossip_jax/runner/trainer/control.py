@@ -129,6 +129,7 @@ class Control:
         self._config = config
         self._num_steps = num_steps
         self.decisions: list[Decision] = []
+        # `RATES` names p and α. A value that is text, and not a number, describes a schedule.
         names = [
             name for name in user_objects.RATES if isinstance(config[name], str) and config.varies(name)
         ]
@@ -168,6 +169,7 @@ class Control:
             self._check_extremes(name, counts, values)
             return values
         decided = [(decision.step, getattr(decision, name)) for decision in self.decisions]
+        # Each pair holds a number of steps done, and the value from there on.
         return schedules.piecewise([(0, self._config[name]), *decided], counts)
 
     def next_decision(self, step: int) -> float:
@@ -294,6 +296,7 @@ class Control:
                 f"got {answer!r:.80}"
             )
         # The budget has held p back if the built-in controller would answer differently without it.
+        # A user's controller has no target, and so gets no warning.
         target = self._config.communication.target_distance or math.inf
         if not self._has_warned and now.distance > target and answer != consensus_control(now, target):
             self._has_warned = True
@@ -326,7 +329,7 @@ class Control:
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
         """Returns the schedule of "p" or "alpha", as a function of an array of counts of steps done."""
         text = self._config[name]
-        if user_objects.is_own(text):
+        if user_objects.is_own(text):  # it names a user's function
             function = user_objects.function(name, text, self._config.data.task_dir)
             return jax.jit(jax.vmap(retracing.anew()(function)))
         return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))

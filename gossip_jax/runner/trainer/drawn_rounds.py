@@ -1,8 +1,7 @@
 """What happens at each step of an epoch, which the host knows in advance.
 
 A worker is *lost* if its process has gone, and otherwise *present*. An *isolated* worker takes no part
-from some step on (`Progress.isolated`). *Masking* a worker removes its contacts from a round. A
-*traced* setting is an argument of the compiled steps, and so can change without a new compilation.
+from some step on (`Progress.isolated`).
 """
 
 import collections
@@ -53,7 +52,7 @@ class EpochRounds(NamedTuple):
     epoch: int
     last_step: int  # the arrays may hold more steps
     active: np.ndarray  # the workers that are present, and were not isolated before this epoch
-    varying: dict[str, np.ndarray]  # float32 [1 + T] of each traced setting that may change
+    varying: dict[str, np.ndarray]  # float32 [1 + T] of α and of the gain, if they may change
 
     @property
     def first_step(self) -> int:
@@ -123,7 +122,7 @@ def draw(setup: RunSpec, first_step: int, num_steps: int, p: float | None = None
 
 
 def signature_of_rounds(setup: RunSpec) -> Hashable:
-    """Returns all that a program knows of a run's rounds when it is compiled."""
+    """Returns the structure and shapes of a run's rounds: all that a compiled program knows of them."""
     if not setup.config.spec.needs_schedule:
         return None
     schedule, _ = _schedule_of(setup, np.arange(1), None)
@@ -154,7 +153,7 @@ def _draw_each(
         schedule, p_at_steps = _schedule_of(setup, steps, p)
         if p_at_steps is not None:
             p_by_run[run] = p_at_steps
-        # Each run has another `OwnSchedule` around a user's function.
+        # Each run wraps a user's function in a new `OwnSchedule`. So the key holds the function.
         identity = id(schedule.function) if isinstance(schedule, OwnSchedule) else schedule
         key = (identity, rounds_per_call, p_at_steps is None)
         runs_by_program[key].append(run)
@@ -194,6 +193,7 @@ def _schedule_of(
     """
     config = setup.config
     control = setup.log.control
+    # `control.at` returns None if p is constant.
     p_at_steps = control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
     peers = config.communication.peers
     has_random_routes = peers == "graph" and config.communication.routes == "at_random"
@@ -213,12 +213,13 @@ def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
     `Round` cannot check its peers under jit, where they were drawn, so it is built again on the host.
     """
     if config.has_own_peers and rounds.peer is not None:
+        # A worker that names itself gets -1, which means no peer.
         peer = np.where(rounds.peer == np.arange(rounds.num_workers), -1, rounds.peer)
         with prefixed(flag("peers", config.communication.peers)):
             gj.Round(peer, rounds.step, rounds.graph)
 
 
-@functools.lru_cache(maxsize=8)  # for later calls; a run's `Program` holds all that it needs
+@functools.lru_cache(maxsize=8)  # for later runs; the present ones hold theirs in `Program.drawings`
 def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., gj.Round]:
     """Returns the program that draws `length` rounds for each of several runs.
 
@@ -267,7 +268,9 @@ def of_next_epoch(
         if muted is not None:
             is_muted = np.isin(np.arange(rounds.num_workers), list(muted.workers))[None]
             rounds = mask_workers(rounds, is_muted & (rounds.step == muted.step)[:, None])
-        if settings.skips_steps or has_isolated:  # some protocols refuse masked rounds
+        # Masking removes the contacts of absent workers. It is done only if any can be absent, since
+        # some protocols refuse masked rounds.
+        if settings.skips_steps or has_isolated:
             absent = _absent(setup, progress, steps)
             rounds = mask_workers(rounds, absent)
         if settings.participation < 1:
@@ -277,9 +280,10 @@ def of_next_epoch(
             absent = absent[:, list(workers)]
         if not engine.are_all_there:
             rounds = restrict_to(rounds, workers)
-        if len(runs) == 1 and progress.isolated:  # runs that train together share their graph
+        # Isolation may leave directed edges on no cycle, which would drain their senders' push-sum
+        # weight. Only a single run drops those edges, since runs that train together share their graph.
+        if len(runs) == 1 and progress.isolated:
             isolated_rows = tuple(engine.rows(sorted(progress.isolated.keys() & workers)))
-            # Isolation may leave directed edges on no cycle, which would drain their senders' weight.
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, isolated_rows))
         rounds = jax.device_get(rounds)
         active = [worker for worker in workers if progress.isolated.get(worker, math.inf) > epoch_start]
@@ -308,6 +312,7 @@ def communicates(setup: RunSpec, rounds: gj.Round) -> np.ndarray:
     if turns is not None:  # a periodic protocol says itself when it acts
         return np.asarray(turns.is_due(rounds))
     if setup.config.spec.needs_schedule and 0 in rounds.num_routes:  # a round may be silent
+        # A round has either a flag for each route, or each worker's peer, with -1 for none.
         is_used = rounds.routes if rounds.peer is None else rounds.peer >= 0
         return np.any(np.asarray(is_used), axis=1)
     return np.ones(len(rounds.step), bool)
@@ -344,9 +349,10 @@ def sent(setup: RunSpec, rounds: EpochRounds, steps: Sequence[int]) -> Traffic:
 
 
 def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str, np.ndarray]:
-    """Returns the value at each step of the traced settings that may change.
+    """Returns the value at each step of the settings that may change without a new compilation.
 
-    These are α, if a schedule or a controller sets it, and the gain, if the protocol has one.
+    These are α, if a schedule or a controller sets it, and the gain, if the protocol has one. The gain
+    is the fraction of each exchange's pull that corrected gossip adds to its correction.
     """
     config = setup.config
     control = setup.log.control
@@ -376,7 +382,7 @@ def _absent(setup: RunSpec, progress: Progress, steps: np.ndarray) -> np.ndarray
     faults = setup.config.faults
     is_dropped = draw_absences(setup.key, steps[0], len(steps), num_workers, faults.drop_rate)
     pace = np.array(faults.pace or (1,) * num_workers)
-    is_off_pace = steps[:, None] % pace != 0
+    is_off_pace = steps[:, None] % pace != 0  # a worker of pace n takes every n-th step
     never = 2**31 - 1  # the largest int32 step
     isolated_since = np.array([progress.isolated.get(worker, never) for worker in range(num_workers)])
     return np.asarray(is_dropped) | is_off_pace | (steps[:, None] >= isolated_since)

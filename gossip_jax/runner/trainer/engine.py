@@ -43,15 +43,15 @@ class SharedSettings(NamedTuple):
     task: str | None
     metric: Metric  # the task's main metric
     needs_schedule: bool  # whether the protocol selects peers
-    is_controlled: bool
+    is_controlled: bool  # whether a controller sets p or α
     control_every: int
-    skips_steps: bool
+    skips_steps: bool  # whether --drop-rate or --pace makes healthy workers skip steps
     exchanges_apart: bool  # whether exchanges run in a program of their own, outside the steps
     overlap: int
     balance: bool
     participation: float
     share_statistics: bool
-    averages_statistics: bool
+    averages_statistics: bool  # whether the mean replica has the mean model state, or the first one
     checkpoint_every: int | None
     checkpoint_seconds: float | None
 
@@ -162,7 +162,7 @@ class Engine(NamedTuple):
         return steps
 
     def steps_done(self, position: Position | Progress) -> int:
-        """Returns the number of steps that a run has taken."""
+        """Returns the number of steps that a run has taken: in whole epochs, and `offset` more."""
         return self.steps_after(position.epoch) + position.offset
 
     def is_validated(self, epoch: int) -> bool:

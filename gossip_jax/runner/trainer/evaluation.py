@@ -66,6 +66,7 @@ def measure(
     if known:
         mean, scored = known
     else:
+        # `to_validate` also returns None if forming the mean would send too many bytes.
         mean = None if progress.state is None else mean_replica.to_validate(setup, progress)
         if reported is None:
             scored = _score(setup, progress.state, mean, setup.validation)
@@ -76,6 +77,7 @@ def measure(
 
     steps = engine.steps_after(progress.epoch)
     previous = progress.metrics
+    # `mean_age` counts the steps since the mean replica was last scored.
     last_mean_step = 0 if previous is None else previous.updates - previous.mean_age
     worker_losses = [worker.mean_and_largest() for worker in loss.of_workers]
     worker_scores = {name: _of_all_workers(engine, row) for name, row in scored.by_metric.items()}
@@ -112,7 +114,7 @@ def _validation_scores(scored: Scores, active_rows: list[int]) -> dict[str, floa
     scores = {}
     for name, values in scored.by_metric.items():
         active = values[active_rows]
-        if scored.counts is None:
+        if scored.counts is None:  # all workers were scored on the same examples
             average = active.mean()
         else:
             average = np.average(active, weights=scored.counts[active_rows])
@@ -144,6 +146,7 @@ def _of_state(setup: RunSpec, progress: Progress, has_mean: bool) -> dict[str, f
     """
     engine = setup.engine
     measured: dict[str, float] = {}
+    # These are the parts of the optimizer's state that have a method `report`.
     reporting = None if progress.state is None else measurements.reporting(progress.state.opt_state)
     if reporting:
         stacked = jax.vmap(measurements.reported)(engine.program.to_local(reporting))
@@ -153,9 +156,9 @@ def _of_state(setup: RunSpec, progress: Progress, has_mean: bool) -> dict[str, f
             rows = [value for process_values in values_by_rank for value in process_values[name]]
             worker_values = layout.for_each_worker(np.array(rows, float), len(engine.workers))
             measured[name] = float(worker_values[engine.rows(progress.workers)].mean())
-    for name in user_objects.RATES:
+    for name in user_objects.RATES:  # p and α
         rate = setup.log.control.at(name, np.array([engine.steps_done(progress)]))
-        if rate is not None:
+        if rate is not None:  # it is not constant
             measured.setdefault(f"protocol_{name}", rate.item())
     if setup.config.training.layer_metrics and has_mean:
         measured |= mean_replica.distances_by_layer(setup, progress)
@@ -176,6 +179,7 @@ def _exchanges(progress: Progress) -> float:
 
 
 def _bytes_needed(progress: Progress) -> float | None:
+    """Returns the part of a worker's mean bytes sent that its contacts need, or None if unknown."""
     needed = float(progress.traffic.bytes_needed.mean())
     return None if np.isnan(needed) else needed
 
@@ -270,7 +274,7 @@ def _score(
     are_all_equal = len(equal_to_mean) == len(engine.workers)
     local_sums = []  # for each worker of this process
     mean_part = []  # this process's part of the mean's sums; empty if not scored; None after a stop
-    examples = engine.resident.get(examples) or examples
+    examples = engine.resident.get(examples) or examples  # their copy on the devices, if there is one
     try:
         if state is not None and not are_all_equal:
             models = engine.program.to_local((state.params, state.model_state))
@@ -294,13 +298,14 @@ def _score(
         worker_sums = [mean_sums] * len(worker_sums)
     elif equal_to_mean and not mean_part:
         mean_sums = worker_sums[engine.rows(equal_to_mean)[0]]
+    # Workers with different data are weighted by their units, which are the last of their sums.
     counts = np.array([sums[-1] for sums in worker_sums]) if has_own_data else None
     scores = scores_of(setup, worker_sums, None if mean is None else mean_sums)
     return scores._replace(counts=counts, timesheets=timesheets)
 
 
 def scores_of(setup: RunSpec, of_workers: Iterable[np.ndarray], of_mean: np.ndarray | None) -> Scores:
-    """Returns the scores of the workers and of their mean, given the sums of each (`scoring.sums_of`).
+    """Returns the scores of the workers and of their mean, given the sums of each.
 
     Workers with equal sums share one call of a task's `finish`.
     """
@@ -321,7 +326,11 @@ def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:
 
 
 def finished(setup: RunSpec, sums: np.ndarray) -> dict[str, float]:
-    """Returns the scores of a whole set, and records what a task's `finish` makes of them."""
+    """Returns a model's scores, given its sums over a whole set.
+
+    They are the means per unit, or the result of the task's `finish`. For a user's task, that result is
+    also recorded with its sums.
+    """
     scores = setup.engine.program.scorer.finished(sums, setup.engine.sums)
     if setup.identity.is_own and setup.config.task.import_task().finish:
         setup.log.finish_samples.add(sums, scores)

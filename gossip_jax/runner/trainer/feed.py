@@ -50,7 +50,7 @@ class _ResidentShards(NamedTuple):
     """The examples that one worker reads in any run of a group. Each is held once."""
 
     examples: np.ndarray  # their sorted indices in the training set
-    places: list[np.ndarray]  # for each of the feed's `Batches`, where its shard lies in `examples`
+    places: list[np.ndarray]  # for each distinct `Batches`, its shard's indices into `examples`
 
 
 class Feed:
@@ -60,8 +60,8 @@ class Feed:
       rounds: the runs' rounds in the present epoch.
       batch: the shapes of that epoch's batches.
       is_stoppable: whether a signal may interrupt the reading of the next block, so that the steps end
-        without it. It may not if other processes wait for these steps, or if an option asks for batches
-        in the middle of a launch.
+        without it. It may not if other processes wait for these steps, or with --participation or
+        --balance, which ask for batches in the middle of a launch.
     """
 
     rounds: GroupRounds
@@ -78,11 +78,11 @@ class Feed:
         # a source or a stream, nothing is shared, and an index into it is that of a run.
         self._batches = list(dict.fromkeys(setup.batches for setup in members))
         self._batches_index_of_run = [self._batches.index(setup.batches) for setup in members]
-        self._ahead: ReadAhead | None = None
+        self._ahead: ReadAhead | None = None  # reads a source or a stream; None for arrays
         if not engine.is_in_memory:
-            needs_readings = any(setup.identity.data.needs_readings for setup in members)
-            self._ahead = ReadAhead(self._batches, needs_readings)
-        self._local_rows = np.array(engine.rows(engine.local_workers))  # among all present workers
+            needs_digests = any(setup.identity.data.needs_readings for setup in members)
+            self._ahead = ReadAhead(self._batches, needs_digests)
+        self._local_rows = np.array(engine.rows(engine.local_workers))  # in stacked arrays
         self._is_sampled = settings.participation < 1  # whether only some workers train in a period
         self.is_stoppable = engine.processes.size == 1 and not (self._is_sampled or settings.balance)
         self._block_length = 0
@@ -94,8 +94,8 @@ class Feed:
         self._shares: Shares | None = None
 
         # These inputs are the same for every block, so they are put on the devices only once.
-        # `program.stepping` is the placement on which steps run: that of all present workers or, with
-        # --balance or --participation, that of this process's workers.
+        # `program.stepping` is the placement on which steps run: that of all processes' workers or,
+        # with --balance or --participation, that of this process's workers.
         of_all_runs = Traced()
         workers = engine.workers if program.stepping is program.placement else engine.local_workers
         if len(workers) < settings.num_workers:  # a row's number is then not its worker's ID
@@ -105,8 +105,9 @@ class Feed:
                 program.frozen, program.placement, program.stepping, is_stacked=False
             )
         step_keys = stack([setup.step_key for setup in members])
-        traced = stack([optimizer.as_arguments(setup.config.traced) for setup in members])
-        self._constants = program.stepping.share((step_keys, traced, of_all_runs))
+        # These settings, such as the learning rate, are arguments of the compiled steps.
+        hyperparameters = stack([optimizer.as_arguments(setup.config.traced) for setup in members])
+        self._constants = program.stepping.share((step_keys, hyperparameters, of_all_runs))
 
     def seek(self, rounds: GroupRounds, runs: Sequence[Progress]) -> None:
         """Moves to the runs' next step after a pause, and shuffles or reads the data for that step.
@@ -124,10 +125,11 @@ class Feed:
         if self._ahead is None:
             self._shuffle(self._steps_done(step, shares))
             return
-        self._ahead.readings = [progress.readings for progress in runs]
+        self._ahead.readings = [progress.readings for progress in runs]  # digests of what was read
         self._advance_reader(step, shares)
         pieces = [self._ahead.get(key) for key in self._pieces(step, step + 1, shares)]
         if pieces and self._engine.is_streamed:  # a stream may pad each epoch differently
+            # A piece is [steps, B, ...], so this takes the shapes of its first batch.
             self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
 
     def serve[T](
@@ -189,7 +191,7 @@ class Feed:
         return not blocks.is_resident or self._resident is not None
 
     def release(self) -> None:
-        """Frees all examples on the devices."""
+        """Frees the resident shards and the present block."""
         self._resident = None
         self._block = None
         self._engine.resident.drop(*self._batches)
@@ -210,6 +212,7 @@ class Feed:
             sender, end = self._sender
             last_step = self._block.steps.stop
             if last_step < end:
+                # `as_here` gives the sender's thread this thread's JAX settings.
                 self._next_block = sender.submit(xla.as_here(self._block_after), last_step)
         return self._block
 
@@ -267,7 +270,8 @@ class Feed:
         """Returns the block that begins after a number of steps."""
         rounds = self.rounds
         steps = range(step, self._end_of_block(step))
-        start = 1 + step - rounds.first_step  # the index of the block's first step in the rounds
+        # The block's first step is `step + 1`, and index 0 of the rounds holds `rounds.first_step`.
+        start = 1 + step - rounds.first_step
         part = slice(start, start + len(steps))
         communicates = np.any([of_run.communicates[part] for of_run in rounds.of_runs], axis=0)
         trains = drawn_rounds.trains(self._engine, rounds, self._shares, steps.start, steps.stop)
@@ -310,10 +314,11 @@ class Feed:
         """
         engine = self._engine
         program = engine.program
-        step_keys, traced, of_all_runs = self._constants
+        step_keys, hyperparameters, of_all_runs = self._constants
         # All blocks have one length, so a shorter one repeats its last step.
         padded_steps = np.minimum(steps.start + 1 + np.arange(self._block_length), steps.stop)
         indices = padded_steps - self.rounds.first_step
+        # `absent` says who skips which step. `varying` holds the settings that change between steps.
         epoch_by_run = [(run.rounds, run.absent, run.varying) for run in self.rounds.of_runs]
         block_by_run = jax.tree.map(lambda leaf: leaf[indices], epoch_by_run)
         rounds, absent, varying = stack(block_by_run)
@@ -336,7 +341,9 @@ class Feed:
         if self._resident is not None:
             batches = Indexed(self._resident, batches)
         rounds, absent, varying = program.stepping.share((rounds, absent, varying))
-        shared = Shared(rounds, absent, step_keys, settings=traced, common=of_all_runs, varying=varying)
+        shared = Shared(
+            rounds, absent, step_keys, settings=hyperparameters, common=of_all_runs, varying=varying
+        )
         return Inputs(batches, shared)
 
     def _host_batches(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:

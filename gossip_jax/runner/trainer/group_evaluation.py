@@ -23,14 +23,16 @@ from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util import xla
 
-_JOINED = object()  # in a key of `Resident`, it distinguishes joined sets from the copy of one set
+# `Engine.resident` caches examples on the devices under the sets that they came from. This extra key
+# distinguishes joined sets from the copy of one set.
+_JOINED = object()
 
 
 class _Evaluation(NamedTuple):
     """The evaluation of one run of a group, or with a leading axis, of all its runs."""
 
     mean: mean_replica.Formed
-    of_workers: Scored
+    of_workers: Scored  # the scores of the batches, which `Scorer.sums_in` adds up
     of_mean: Scored
 
 
@@ -60,7 +62,8 @@ def evaluate(
     group_result = launch(
         models, rows, starts, program.frozen, set_size, engine.settings.averages_statistics
     )
-    if position_of(runs).epoch < engine.settings.epochs:  # only the final mean replica is kept
+    # Only the final mean replica is fetched. An earlier one has None for its parameters and its state.
+    if position_of(runs).epoch < engine.settings.epochs:
         group_result = group_result._replace(mean=group_result.mean._replace(model=(None, None)))
     group_result = jax.device_get(group_result)
 
@@ -92,7 +95,7 @@ def _joined_on_devices(engine: Engine, sets: Sequence[PyTree]) -> Rows | None:
     if is_lazy or engine.settings.devices_per_worker > 1:
         return None
     program = engine.program
-    # The first entry of `memory` is a device's: the bytes that are held, and the temporary ones.
+    # `memory` is a pair: the held and temporary bytes of a device, and the host's memory.
     used_bytes = sum(program.memory[0]) if program.memory else 0
     if not resident.fits(
         capacity.num_bytes(sets), capacity.free(program.local, engine.host, used_bytes)

@@ -8,8 +8,7 @@ Between two pauses, `Loop.prepare` draws the communication rounds and finds or c
 `Loop._take_steps` gets blocks of batches from the feed, and launches the steps on them.
 
 A *block* holds the batches of consecutive steps. The *carry* passes from one launch to the next: it
-holds the workers' state, the step, and the *tally*, which adds up each worker's losses. The *present*
-workers are those whose process has not been lost.
+holds the workers' state, the step, and the *tally*, which adds up each worker's losses.
 """
 
 import contextlib
@@ -89,8 +88,8 @@ class Watch:
 
     Attributes:
       muted: workers to exclude from one step's exchange, which shows whether they diverge alone.
-      first_nonfinite: the result, int32 with an entry for each present worker: the step at which that
-        worker became non-finite, or 0.
+      first_nonfinite: the result, int32 with an entry for each worker that is not lost: the step at
+        which that worker became non-finite, or 0.
     """
 
     muted: drawn_rounds.Muted | None = None
@@ -128,13 +127,13 @@ def epochs(
             after = [Epoch(progress, None) for progress in runs]
         else:
             after = _end_epoch(group, runs, hooks)
-        runs = [epoch.progress._replace(mean=None) for epoch in after]
+        runs = [epoch.progress._replace(mean=None) for epoch in after]  # drops the mean replicas
         with engine.timesheet.during("saving"):
             yield after
 
 
 def _next_kept_checkpoint(group: RunGroup, step: int) -> int | None:
-    """Returns the first later step after which a run keeps a checkpoint, or None if there is none."""
+    """Returns the next step at which any run saves a checkpoint for branches to start from, or None."""
     steps = [setup.config.next_kept(step) for setup in group.members]
     return min((kept for kept in steps if kept is not None), default=None)
 
@@ -144,10 +143,11 @@ def _end_epoch(group: RunGroup, runs: Sequence[Progress], hooks: Hooks) -> list[
     engine = group.engine
     hooks.on_phase("scoring")
     is_last = position_of(runs).epoch == engine.settings.epochs
-    has_exchange = any(progress.exchange is not None for progress in runs)
+    has_pending_exchange = any(progress.exchange is not None for progress in runs)
     try:
+        # Within `stoppable`, a stop makes the reading of a source raise `ReadingStopped`.
         with engine.timesheet.during("scoring"), stoppable(hooks.must_stop, scored_at_once(engine)):
-            if is_last and has_exchange:
+            if is_last and has_pending_exchange:  # left by --overlap, with which a run trains alone
                 (progress,) = runs
                 return [end(group.only, progress)]
             return _validate(group, runs)
@@ -192,6 +192,7 @@ def _validate(group: RunGroup, runs: Sequence[Progress]) -> list[Epoch]:
     if not group.engine.is_validated(position_of(runs).epoch):
         return [Epoch(progress, None) for progress in runs]
     members = group.members
+    # Under All-reduce, replicas that have come to differ get the first worker's parameters.
     runs = list(map(equal_replicas.restored, members, runs))
     evaluated = group_evaluation.evaluate(group, runs, [setup.validation for setup in members])
     return [
@@ -239,7 +240,7 @@ class Loop:
         self._hooks = hooks
         self._is_replay = is_replay
         self.feed = Feed(group)
-        self._polls = Polls(engine.processes, hooks.pause_request)
+        self._polls = Polls(engine.processes, hooks.pause_request)  # the processes vote on pauses
         self._budget = _budget_with_evaluations(group) if evaluates else MemoryBudget(engine)
         self._compiler = Compiler(engine, self._budget, functools.partial(hooks.on_phase, "compiling"))
         self._has_prepared = False
@@ -273,7 +274,8 @@ class Loop:
         step = first_step
         request = PauseRequest.NONE
         while request is PauseRequest.NONE and step < last_step:
-            # A controller's decision and a worker's departure change a run between two steps.
+            # A run changes between two steps when a controller decides on p and α, and when a worker
+            # leaves corrected gossip. So each pass applies what is due, and ends at the next change.
             ready: list[Progress] = []
             end = last_step
             for setup, progress in zip(self._group.members, runs, strict=True):
@@ -304,6 +306,7 @@ class Loop:
         members = self._group.members
         hooks = self._hooks
         stopped = threading.Event()
+        # Some protocols count their bytes themselves. Those counts replace the loop's at the end.
         traffic_before = list(map(reported_traffic.counts, members, runs))
         steps, carry, compiled = self.prepare(runs, watch)
         rounds = self.feed.rounds
@@ -321,8 +324,10 @@ class Loop:
             # The totals travel as text, since JSON has no infinity.
             local_totals = _local_totals(engine, carry).astype(str).tolist()
             collect = engine.processes.post([local_totals, seconds], f"the losses of {epoch_name}")
+        # The vote after the last step counts too. A stop outranks a checkpoint.
         request = max(request, PauseRequest.agreed(self._polls.read()))
-        # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
+        # Freed memory is returned to the system here. Small allocations split freed buffers, so the
+        # heap grows by a buffer every few steps.
         engine.trim(engine.program.temporary_bytes)
         totals_by_process, seconds_by_process = zip(*collect(), strict=True)
         totals = np.array([row for rows in totals_by_process for row in rows], np.float32)
@@ -333,8 +338,8 @@ class Loop:
             watch.first_nonfinite = np.where(earlier > 0, earlier, latest)
         # The run's time is the slowest process's, including the time in which that one only reads.
         after = _progress_of(self._group, runs, rounds, carry, totals, max(seconds_by_process))
-        for run, readings in enumerate(self.feed.readings(carry)):
-            trained = after[run]._replace(readings=readings)
+        for run, data_digests in enumerate(self.feed.readings(carry)):
+            trained = after[run]._replace(readings=data_digests)
             after[run] = reported_traffic.corrected(
                 members[run], runs[run], trained, traffic_before[run]
             )
@@ -365,7 +370,11 @@ class Loop:
         return prepared
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
-        """Compiles the steps, and adds a wrapper for each option, such as --overlap, for `prepare`."""
+        """Compiles the steps, and wraps them for options such as --overlap. Returns as `prepare` does.
+
+        The steps run on the placement `program.stepping`, which may hold only this process's workers.
+        `for_steps` views the arrays of all workers on it, and `from_steps` views them back.
+        """
         engine = self._engine
         settings = engine.settings
         program = engine.program
@@ -373,14 +382,17 @@ class Loop:
         rounds = feed.rounds
         state = carry.state
         separate_exchanges = None
-        if settings.exchanges_apart:
+        if settings.exchanges_apart:  # exchanges run in a program of their own
             replicas, protocol_state = program.from_steps(exchanges.split(program, state))
             separate_exchanges = exchanges.Exchanges(
                 self._group.only, rounds.only, replicas, protocol_state, carry.shares
             )
-            # The steps carry the local optimizer's state, and of the protocol's only the drift.
+            # `opt_state` is a pair of the local optimizer's state and the protocol's. The steps need
+            # the latter only if it corrects every step, as in corrected gossip; else `drift` is None.
             opt_state = (state.opt_state[0], program.for_steps(replicas.drift))
             carry = carry._replace(state=state._replace(opt_state=opt_state))
+        # With --share-statistics, the model states are averaged whenever a periodic protocol acts.
+        # `turns` is None for other protocols.
         averager = None
         if (
             settings.share_statistics
@@ -393,15 +405,15 @@ class Loop:
         compiled = peers.until_matched(lambda: self._compile(carry, exchange_memory))
         steps: Steps = compiled
         if engine.processes.size > 1:
-            steps = Observed(compiled, engine.timesheet)
+            steps = Observed(compiled, engine.timesheet)  # measures their waiting for peers
         if settings.participation < 1:
             steps = participation.Sampling(steps, program.cohorts, feed.for_cohort)
         has_absences = any(run_rounds.absent is not None for run_rounds in rounds.of_runs)
         if compiled.may_skip and (has_absences or carry.shares is not None):
-            steps = balance.Skipping(steps)
+            steps = balance.Skipping(steps)  # launches no step in which this process has no work
         is_timed = engine.processes.size > 1 or carry.shares is not None
         if is_timed:
-            steps = balance.Timed(steps, self._balancer, self._polls)
+            steps = balance.Timed(steps, self._balancer, self._polls)  # measures this process's speed
         if separate_exchanges is not None:
             steps = exchanges.Exchanging(
                 steps, engine, rounds.only, self._exchanging, separate_exchanges
@@ -409,7 +421,7 @@ class Loop:
         if averager is not None:
             steps = exchanges.Sharing(steps, self._group, rounds, self._exchanging, averager)
         if is_timed:
-            steps = balance.Balancing(steps, self._balancer, self._polls, feed)
+            steps = balance.Balancing(steps, self._balancer, self._polls, feed)  # may change the shares
         return steps, carry, compiled
 
     def _compile(self, carry: Carry, exchange: capacity.Exchange | None) -> Compiled:
@@ -417,7 +429,7 @@ class Loop:
         engine = self._engine
         feed = self.feed
         for launch in self._compiler.candidates(feed.batch, feed.rounds):
-            if not feed.set_layout(launch.blocks):
+            if not feed.set_layout(launch.blocks):  # the training set cannot stay on the devices
                 continue
             shapes = jax.tree.map(jax.ShapeDtypeStruct.like, self._arguments(carry))
             steps = self._compiler.compile(launch, feed.batch, shapes, exchange)
@@ -437,7 +449,7 @@ class Loop:
         """
         block = self.feed.next(carry)
         cohorts = self._engine.program.cohorts
-        if block.inputs is not None:
+        if block.inputs is not None:  # without --participation
             return carry.state, carry.tally, block.inputs
         rows, block = next(participation.divided(block, cohorts, self.feed.for_cohort))
         assert block.inputs is not None
@@ -473,7 +485,9 @@ class Loop:
             carry = steps.take(carry, block, int(min(end, polls.next)))
             steps.wait(carry)
             report.send(carry, after=_SECONDS_BETWEEN_REPORTS)
-            if carry.step == polls.next:  # the vote times the steps, so they must have ended
+            # At the step `polls.next`, the processes vote on a pause. A vote also reports how long the
+            # steps took, so they must have ended.
+            if carry.step == polls.next:
                 jax.block_until_ready(carry.state)
             request = max(request, polls.poll(carry.step))
             if request is PauseRequest.STOP:
@@ -519,6 +533,7 @@ class _LossReport:
         engine = self._engine
         loss = self._total(carry)
         trains = drawn_rounds.trains(engine, self._rounds, carry.shares, self._step, carry.step)
+        # `trains` is bool [runs, steps, workers]: who has taken which step since the last report.
         steps_by_run = trains[..., engine.rows(engine.local_workers)].sum(axis=(1, 2))
         if steps_by_run.all():
             with np.errstate(invalid="ignore"):  # a loss may be infinite
@@ -547,7 +562,7 @@ def _carry_of(group: RunGroup, runs: Sequence[Progress], is_watched: bool) -> Ca
     """Returns the first carry of a group. The steps will donate its runs' states."""
     engine = group.engine
     program = engine.program
-    present = list(engine.workers)
+    present = list(engine.workers)  # without the lost workers
     totals_by_run = [_totals(engine, _loss_before(engine, progress))[present] for progress in runs]
     tally = Tally(stack(totals_by_run, axis=1))
     if is_watched:
@@ -588,7 +603,8 @@ def _progress_of(
     else:
         reached = Position(began.epoch, began.offset + carry.step - start)
     trains = drawn_rounds.trains(engine, rounds, carry.shares, start, carry.step)
-    # The traffic of every step counts, or else that of the exchanges that ran outside the steps.
+    # If exchanges ran outside the steps, `carry.exchanged` lists their steps, and only those count as
+    # traffic. Otherwise it is None, and every step counts.
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
 
     after: list[Progress] = []
@@ -623,7 +639,8 @@ def _progress_of(
 def _loss_before(engine: Engine, progress: Progress) -> EpochLoss:
     """Returns the sums that the next steps add to.
 
-    Each epoch starts them at 0, except for `of_workers`, which starts again only after a validation.
+    Each epoch starts them at 0, except for the workers' losses on their own batches (`of_workers`),
+    which start again only after a validation. The sums are text, since JSON has no infinity.
     """
     if progress.offset:
         return progress.loss
@@ -634,7 +651,9 @@ def _loss_before(engine: Engine, progress: Progress) -> EpochLoss:
 def _totals(engine: Engine, loss: EpochLoss) -> np.ndarray:
     """Returns the `Tally.totals` of all W workers, with the units at 0: float32 [W, columns].
 
-    A measurement is NaN if the task was edited to add it within this epoch.
+    The columns are those of `Column`: the loss, the units of the task's `count`, and the three fields
+    of `WorkerLoss`. Other measurements, such as gradient norms, follow. One of these is NaN if the task
+    was edited to add it within this epoch.
     """
     num_workers = len(loss.sums)
     units = ("0",) * num_workers
@@ -647,7 +666,7 @@ def _totals(engine: Engine, loss: EpochLoss) -> np.ndarray:
 
 
 def loss_of(engine: Engine, totals: np.ndarray, steps: int) -> EpochLoss:
-    """Returns the loss in the `Tally.totals` of all W workers, who took `steps` steps in all."""
+    """Inverts `_totals`: returns the loss of all W workers, who took `steps` steps in all."""
     columns = [tuple(column) for column in totals.T.astype(str).tolist()]
     measured = dict(zip(engine.program.measured, columns[len(Column) :], strict=True))
     worker_columns = columns[Column.OWN_LOSS : len(Column)]

@@ -6,8 +6,8 @@ Forming it sends parameters, so across hosts a validation leaves it out if it co
 On the accelerators of one process, no replica leaves the devices. On CPUs, NumPy compares them, since
 it reads the same memory and compiles nothing. Several processes compare checksums.
 
-The *active* workers are those that are neither lost nor isolated. A *coded* mean travels in the lattice
-code of `--wire-bits`.
+The *active* workers are those that are neither lost nor isolated. A *coded* mean is quantised for
+sending, as `--wire-bits` asks.
 """
 
 import math
@@ -57,13 +57,13 @@ def to_validate(setup: RunSpec, progress: Progress) -> MeanReplica | None:
 
 
 def is_final_coded(setup: RunSpec) -> bool:
-    """Returns whether the final mean is sent in the code of `--wire-bits`, if the replicas allow it.
+    """Returns whether `--wire-bits` quantises the final mean, provided that the replicas allow it.
 
-    The code joins all arrays, which would gather those of a worker with several devices.
+    It does not if a worker has several devices: quantising joins all arrays, which would gather them.
     """
-    has_code = bool(setup.config.protocol_options.get("wire_bits"))
+    has_wire_bits = bool(setup.config.protocol_options.get("wire_bits"))
     return (
-        has_code
+        has_wire_bits
         and setup.engine.processes.spans_hosts
         and setup.config.training.devices_per_worker == 1
     )
@@ -77,6 +77,7 @@ def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | N
     rows = engine.rows(progress.workers)
     compare = _common_on_host if _uses_host(engine) else _common
     models = (state.params, state.model_state)
+    # `common_params` is None unless all active workers have the same parameters.
     common_params, are_states_equal = compare(engine, models, progress.workers)
     sent = engine.worker_state  # the parts of a worker's state that must travel
     if common_params is not None:
@@ -102,7 +103,8 @@ def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | N
     model_state = _placed(engine, engine.program.local, model_state)
 
     if common_params is None:
-        # An isolated worker's replica may be too far from the mean to decode it.
+        # Each worker decodes a coded mean relative to its own replica. An isolated worker's may be too
+        # far away for that, so the mean is coded only if no worker is isolated.
         may_code = is_final and is_final_coded(setup) and len(rows) == len(engine.workers)
         return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
     # All workers have the mean's parameters, so those that also have its model state equal it.
@@ -112,7 +114,7 @@ def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | N
         equal_to_mean = tuple(progress.workers[:1])
     else:
         equal_to_mean = ()
-    return MeanReplica(common_params, model_state, 0.0, equal_to_mean)
+    return MeanReplica(common_params, model_state, 0.0, equal_to_mean)  # the consensus distance is 0
 
 
 class Formed(NamedTuple):
@@ -124,12 +126,15 @@ class Formed(NamedTuple):
 
 
 def in_program(models: Model, averages_statistics: bool) -> Formed:
-    """Forms the mean of all workers' stacked models, which count equally, within a larger program."""
+    """Forms the mean of all workers' stacked models, which count equally, within a larger program.
+
+    The model state is the workers' mean if `averages_statistics`, and otherwise the first worker's.
+    """
     params, model_state = models
     are_params_equal, are_states_equal = _are_equal(models)
     are_equal = are_params_equal & are_states_equal
     mean, distance = _mean_and_distance(params, weights=None, reuses_mean=False)
-    # The mean of equal values might be rounded.
+    # If the replicas are equal, the first is taken, since their computed mean might be rounded.
     mean = optax.tree.where(are_params_equal, _row(params, 0), mean)
     mean_state = _row(model_state, 0)
     if averages_statistics:
@@ -154,8 +159,9 @@ def distances_by_layer(setup: RunSpec, progress: Progress) -> dict[str, float]:
     active = select(progress.state.params, setup.engine.rows(progress.workers))
     count_bytes(setup, shapes)
     distances = {}
-    stacked = setup.config.task.stacked(shapes.params)
-    for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
+    # An array that holds several layers is split along axis 1, which follows that of the workers.
+    holds_layers = setup.config.task.stacked(shapes.params)
+    for name, layer in measurements.layers_by_name(active, holds_layers, axis=1).items():
         center = metrics.mean_replica(layer, weights)
         distances[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))
     return distances
@@ -172,7 +178,10 @@ def row_of(engine: Engine, stacked: PyTree, row: int) -> PyTree:
 def _averaged(
     setup: RunSpec, progress: Progress, weights: np.ndarray | None, may_code: bool
 ) -> MeanReplica:
-    """Returns the mean of the active workers' parameters, without a model state."""
+    """Returns the mean of the active workers' parameters, without a model state.
+
+    With `may_code`, a part with large float arrays is coded first, and sent exactly if that fails.
+    """
     engine = setup.engine
     leaves, structure = jax.tree.flatten(progress.state.params)
     shapes = jax.tree.leaves(engine.worker_state.params)
@@ -183,7 +192,7 @@ def _averaged(
     for part in _buckets.parts(leaves, part_bytes):
         indices = sorted(part)
         active = select([leaves[index] for index in indices], engine.rows(progress.workers))
-        sent = WorkerState([shapes[index] for index in indices], (), ())
+        sent = WorkerState([shapes[index] for index in indices], (), ())  # only these parameters
         averaged = None
         if may_code and any(_lattice.is_coded(leaf) for leaf in sent.params):
             count_bytes(setup, sent, is_coded=True)
@@ -234,6 +243,7 @@ def _coded_mean(
     program = engine.program
     num_workers = len(engine.workers)
     weights = np.ones(num_workers, np.float32) if weights is None else weights / weights.mean()
+    # `portable` makes the function compile equally in all processes.
     mapped = program.placement.map(program.step.portable(_estimate), in_axes=(0, None))
     estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
     mean, _ = _common_on_host(engine, (estimates, ()), engine.workers)
@@ -287,7 +297,7 @@ def _common(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTre
 
 
 def _are_equal(models: Model, is_active: Array | None = None, first: int = 0) -> list[Array]:
-    """Returns whether the active rows of the parameters are finite and equal, and those of the state.
+    """Returns two flags, for the parameters and the model state: are the active rows finite and equal?
 
     A tree that holds random keys never counts as equal.
 

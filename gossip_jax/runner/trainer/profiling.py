@@ -57,6 +57,6 @@ def profile(setup: RunSpec, directory: Path) -> None:
 
 
 def _name(round: gj.Round) -> str:
-    """Names the exchanges of a round, which is stacked with T = 1."""
+    """Names the exchanges of a round, whose arrays have a leading axis of length 1."""
     pairs = [f"{worker}-{peer}" for _, worker, peer in np.argwhere(np.triu(in_contact(round)))]
     return f"exchange {', '.join(pairs) or 'of all workers'}"

@@ -1,8 +1,8 @@
 """Groups of runs that train in one program: which runs may form one, and how their states are stacked.
 
 A group's runs share their compiled steps and their length. They may differ in their seeds, their
-traced settings, their rounds and their shards. While they train, their states are stacked [W, S, ...],
-where S is the number of runs.
+rounds, their shards, and the *traced* settings: those that the steps take as arguments, such as the
+learning rate. While they train, their states are stacked [W, S, ...], where S is the number of runs.
 """
 
 from collections.abc import Hashable, Sequence
@@ -26,7 +26,7 @@ from gossip_jax.runner.util import xla
 # The runs of a group may differ in these settings, and in the traced ones.
 _MAY_DIFFER = {
     *("seed", "shards", "dirichlet_alpha", "init_from", "origin", "on_nan", "derived_defaults"),
-    *("p", "alpha", "period", "peers", "graph", "routes"),  # as far as the rounds keep their signature
+    *("p", "alpha", "period", "peers", "graph", "routes"),  # as far as the rounds keep their structure
     *("momentum", "optimizer_args"),  # as far as the program stays the same
 }
 _MOST_BY_DEFAULT = 64  # runs in a group; more would delay the first result for little gain
@@ -86,7 +86,8 @@ def _shared_traits(setup: RunSpec) -> dict[str, Hashable]:
         "workers": engine.workers,
         "length": engine.updates_per_epoch,
         # A step gets the run's key as an argument, so a compiled-in seed does not separate runs.
-        # `usage.code` is a cache key that may be unique to each run, so it is left out.
+        # `usage` says how the task's optimizer is called. Its `code` is a cache key that may be unique
+        # to each run, so it is left out.
         "program": (config.with_seed(0).compiled(), engine.program.step.usage._replace(code=())),
         "form of rounds": drawn_rounds.signature_of_rounds(setup),
         # The statistics of all runs are averaged after the same steps.
@@ -113,6 +114,7 @@ def default_size(setup: RunSpec) -> int:
     engine = setup.engine
     if not engine.is_in_memory or setup.config.communication.controller is not None:
         return 1
+    # This many workers together have steps so short that launching them takes much of the time.
     workers_at_once = engine.program.workload(engine.batch).workers_at_once
     runs_at_once = workers_at_once // engine.program.placement.workers_per_device
     return min(max(runs_at_once, 1), _MOST_BY_DEFAULT)
@@ -144,7 +146,6 @@ def _stack(states: list[WorkerState]) -> WorkerState:
 
 def select_run(stacked: PyTree, run: Array | int) -> PyTree:
     """Returns one run's part of a group's values: leaves [W, S, ...] become [W, ...]."""
-    """Selects one run from arrays [W, S, ...], which gives [W, ...]."""
     return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), stacked)
 
 

@@ -61,7 +61,7 @@ def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None
         return
     examples = max(setup.validation, setup.test, key=data.number_of)
     processes = setup.engine.processes
-    local_rows = batch_dependence.share_of(processes.rank, processes.size)
+    local_rows = batch_dependence.share_of(processes.rank, processes.size)  # its part of the check
     local_names = _dependent(
         config.task.import_task(), setup.engine.program, model, examples, seed, local_rows
     )
@@ -82,6 +82,7 @@ def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None
 def require_means_of(config: Resolved, program: Program, model: Model, examples: PyTree) -> None:
     """Like `require_means`, for a stored model of a user's task, outside any run."""
     task = config.task.import_task()
+    # The seed is 0, as for a run's final model, and a single process does the whole check.
     names = _dependent(task, program, lambda: model, examples, 0, batch_dependence.share_of(0, 1))
     if names and config.data.strict_task:
         raise UserCodeError(_explanation(task, names))
@@ -94,10 +95,12 @@ def _dependent(
 ) -> list[str]:
     """Returns the names of the scores that depend on how the examples are grouped into batches.
 
-    The processes divide the check among them, and `share` holds the rows that this one checks.
+    The check scores batches made of copies of a few sampled examples. The processes divide those
+    examples among them, and `share` holds the indices of this one's. If the task has a `finish`, its
+    `score` must return sums, and the result names those that are means instead.
     """
     is_batched = data.number_of(examples) > task.eval_batch_size > 1
-    if not is_batched or inspection.is_loss_declared_score(task):
+    if not is_batched or inspection.is_loss_declared_score(task):  # `score=loss` is accepted as it is
         return []
     check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
     return check(program, model(), examples, seed, share)

@@ -72,7 +72,7 @@ class RunSpec(NamedTuple):
     batches: Batches
     examples: np.ndarray | None  # float32 [W]: each worker's examples, with --worker-weights examples
     validation: PyTree
-    has_validation: bool  # if not, the test set is scored in its place, and selects nothing
+    has_validation: bool  # if not, the test set is scored in its place, but selects no best epoch
     test: PyTree
     scores_initial: bool  # whether the model is also scored before the first step
     about: dict[str, Any]  # identifies the data in records
@@ -82,9 +82,10 @@ class RunSpec(NamedTuple):
 
     @property
     def traced(self) -> dict[str, Any]:
-        """The program's arguments that all workers share: traced settings and frozen parameters.
+        """The program's arguments that all workers share.
 
-        A traced setting, such as the learning rate, is passed to the program instead of compiled in.
+        They are the frozen parameters, and the settings that are not compiled in, such as the learning
+        rate.
         """
         arguments = optimizer.as_arguments(self.config.traced)
         frozen = self.engine.program.frozen
@@ -98,7 +99,7 @@ class RunSpec(NamedTuple):
 
         A run that continues another run's order of examples gets a new key, and so repeats no noise.
         """
-        cursor = self.config.cursor
+        cursor = self.config.cursor  # the position in that order; None if the run starts its own
         if not cursor:
             return self.key
         return keys.derive(self.key, Purpose.INITIALISE, cursor.steps % 2**32)
@@ -106,7 +107,8 @@ class RunSpec(NamedTuple):
     @property
     def has_own_data(self) -> bool:
         """Whether other processes may have read other data than this one."""
-        checksums = set(self.about.get("by_worker", {}).values())  # empty if the data are unknown
+        # `_with_data_by_worker` records the checksums. Without any, the data are unknown.
+        checksums = set(self.about.get("by_worker", {}).values())
         return self.batches.is_streamed and self.engine.processes.size > 1 and len(checksums) != 1
 
     def weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
@@ -146,7 +148,7 @@ def set_up(
       config: the settings.
       dataset: the dataset that they name.
       programs: the programs built so far for that dataset; runs that share them compile less.
-      workers: the present workers in ascending order. Default: those of the `processes`.
+      workers: the workers that are not lost, in ascending order. Default: those of the `processes`.
       processes: the processes that train the run.
 
     Raises:
@@ -163,6 +165,7 @@ def set_up(
     # This first program only serves to inspect the task. Later ones replace it, using the findings.
     program_for = functools.partial(programs, present_config, batches.updates_per_epoch)
     program = program_for()
+    # The identity holds the digests of the code and the data, by which a later change is noticed.
     identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, batches)
     about = dataset.about
     if batches.is_streamed:  # each process may have read its own file
@@ -185,13 +188,14 @@ def set_up(
         warnings = (*warnings, *task.warnings)
         per_worker_keys = inspection.per_worker_keys(program, task.streams)
         sums = task.sums
-    if program.can_hold_one_model(batches.batch):
+    if program.can_hold_one_model(batches.batch):  # a device's workers can share their parameters
         step = program.step
         program = program_for(
             step.usage, step.values, step.shared, step.once_a_step, holds_one_model=True
         )
 
-    if inspection.own_flags(config):
+    if inspection.own_flags(config):  # the protocol holds a user's code
+        # The result of the task's `init` is the pair (parameters, model state).
         inspection.check_own_protocol(config, key, program.initial_model.result[0])
     if processes.size > 1:
         _require_same_code(identity, processes)
@@ -230,9 +234,10 @@ def set_up(
         resident=Resident(),
         timesheet=Timesheet(processes),
     )
+    # `turns` says at which steps a periodic protocol acts. The program's protocol has a placeholder for
+    # the period, so the protocol is built again with the real one.
     turns = None
     if program.step.turns:
-        # The step's turns have a placeholder for the period, so build the protocol with the real one.
         _, protocol = program.step.parts(config.traced)
         turns = protocol.turns
     scores_initial = batches.is_streamed if dataset.scores_initial is None else dataset.scores_initial
@@ -249,7 +254,7 @@ def set_up(
         validation=batches.validation,
         has_validation=dataset.selects_by(batches.validation),
         test=dataset.test,
-        scores_initial=scores_initial and config.training.origin is None,
+        scores_initial=scores_initial and config.training.origin is None,  # not in a branch
         about=about,
         identity=identity,
         preprocessing=dataset.preprocessing,
@@ -350,13 +355,13 @@ def initial_progress(setup: RunSpec) -> Progress:
     engine = setup.engine
     num_workers = engine.settings.num_workers
     state = engine.program.init(*init_arguments(setup))
-    if engine.per_worker_keys:
+    if engine.per_worker_keys:  # some random keys in the state must differ between the workers
         placement = engine.program.placement
         common_keys = worker_keys.select(state, engine.per_worker_keys)
         workers = placement.scatter(np.array(engine.workers, np.int32))
         distinct_keys = placement.map(worker_keys.initial)(common_keys, workers)
         state = worker_keys.replaced(state, distinct_keys)
-    # A lost worker counts as isolated from step 1 on.
+    # `isolated` maps a worker to the first step without it, which is step 1 for a lost worker.
     lost = {worker: 1 for worker in range(num_workers) if worker not in engine.workers}
     shares = Shares.initial(setup.config) if engine.settings.balance else None
     sent = traffic.Traffic.zero(num_workers)
@@ -370,7 +375,7 @@ def traffic_of(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
     step = setup.engine.program.step
     steps = np.asarray(rounds.step)
     sending_rounds = rounds
-    averages_gradients = steps <= step.sums_until
+    averages_gradients = steps <= step.sums_until  # the last step that all-reduces gradients, or 0
     if averages_gradients.any():  # All-reduce sends nothing at steps that only accumulate a gradient
         sending_rounds = traffic.select_rounds(
             rounds, ~averages_gradients | step.completes_gradient(steps)
@@ -378,14 +383,14 @@ def traffic_of(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
     total = config.spec.count(sending_rounds, step.exchanged(state.params), **config.protocol_options)
     if config.communication.share_statistics and setup.turns:
         total += statistics.count_traffic(setup.turns, rounds, state.model_state)
-    if step.shared:
+    if step.shared:  # some leaves of the model state are averaged with the gradients
         leaves = step.shared_leaves(state.model_state)
         total += shared_state.count_traffic(rounds, steps <= step.averages_until, leaves)
     return total
 
 
 def count_traffic(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
-    """Counts the traffic of all W workers in stacked rounds of the present ones."""
+    """Counts the traffic of all W workers, in stacked rounds that leave out the lost ones."""
     present_traffic = traffic_of(setup, rounds)
     present = list(setup.engine.workers)
     sent, unneeded = np.zeros((2, setup.config.training.workers))  # a lost worker sends nothing

@@ -21,7 +21,8 @@ from gossip_jax.runner.trainer.setup import RunSpec
 @contextlib.contextmanager
 def compiling(setup: RunSpec) -> Iterator[None]:
     """Compiles the programs that draw rounds, shuffle and score. The context's end waits for that."""
-    # Two large compilations at once would raise the peak of memory, and delay a stop or an error.
+    # A run with large states or with frozen parameters compiles nothing ahead. Two large compilations
+    # at once would raise the peak of memory, and delay a stop or an error.
     is_small = not setup.engine.is_large and setup.engine.program.frozen is None
     with ThreadPoolExecutor(1) as thread:
         if is_small and not setup.config.asynchrony.asynchronous:
@@ -39,12 +40,12 @@ def _compile(setup: RunSpec, order: Order, jax_options: dict[str, Any]) -> None:
         return
     config = setup.config
     program = setup.engine.program
-    if not (config.has_own_peers or config.varies("p")):
+    if not (config.has_own_peers or config.varies("p")):  # else drawing may call a user's function
         drawn_rounds.draw(setup, first_step=0, num_steps=1)
     if setup.batches.is_in_memory:
         order.shuffle(setup.engine.local_workers, epoch=1)
     for examples in (setup.validation, setup.test):
-        if not isinstance(examples, data.LazyExamples):
+        if not isinstance(examples, data.LazyExamples):  # those are read from a user's source
             batches = scoring.batches_of(program.learner(program.frozen), examples)
-            for batch in (batches[0], batches[-1]):
+            for batch in (batches[0], batches[-1]):  # the last batch may be smaller
                 program.scorer.activation_bytes(batch)  # this compiles the score for the batch's size

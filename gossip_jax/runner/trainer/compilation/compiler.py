@@ -2,9 +2,8 @@
 
 Measured times play no part, so a resumed run chooses the same.
 
-A *block* holds the inputs of consecutive steps, which go to the devices together. If the training set
-is *resident*, it stays on the devices. A *fused* program computes both the gradient and the update. A
-*light* step is so short that launching it takes much of its time, and a *large* one takes far longer.
+A *block* holds the inputs of consecutive steps, which go to the devices together. A *light* step is so
+short that launching it takes much of its time, and a *large* one takes far longer.
 """
 
 from collections.abc import Callable, Hashable
@@ -61,11 +60,16 @@ def stays_on_devices(settings: SharedSettings) -> bool:
 def choose(
     settings: SharedSettings, program: Program, workload: Workload, rounds: gj.Round, is_group: bool
 ) -> list[LaunchPlan]:
-    """Returns the fastest plan, and then those to fall back on if it does not fit in memory."""
+    """Returns the fastest plan, and then those to fall back on if it does not fit in memory.
+
+    A launch of `Looped` takes many steps, and one of `Single` takes one. `Split` and the classes of
+    `cpu` launch the gradient and the update of a step separately.
+    """
     wanted_steps = settings.steps_per_launch
-    placement = program.cohorts.placement
-    updates = list(program.step.update_variants(rounds, is_group))
-    can_fuse = program.can_fuse
+    placement = program.cohorts.placement  # of the workers that a step computes at once
+    # The update is compiled without communication ("silent"), with it ("exchange"), or both ways.
+    variants = list(program.step.update_variants(rounds, is_group))
+    can_fuse = program.can_fuse  # whether one program may compute both the gradient and the update
     # `--balance` rules out a compiled loop: only the host can skip a step for all workers of a device.
     can_loop = can_fuse and not settings.balance
     has_several_replicas = placement.workers_per_device > 1 and not program.step.holds_one_model
@@ -77,13 +81,14 @@ def choose(
     elif program.step.usage.calls:  # the optimizer needs the batch
         plain = LaunchPlan(compiled.Single, _SHORT)
     elif not axis.is_on_cpu():
-        # The update's only variant is "exchange" if no step is compiled as a silent one.
-        suits_one_program = updates == ["exchange"] and settings.accumulate == 1 and not is_group
+        suits_one_program = variants == ["exchange"] and settings.accumulate == 1 and not is_group
         plain = LaunchPlan(
             compiled.Single if can_fuse and suits_one_program else compiled.Split, _SHORT
         )
     elif has_several_replicas and (workload.has_convolution or program.frozen is not None):
-        plain = LaunchPlan(cpu.ByRow, _SHORT)  # a language model's activations are much of the memory
+        # The workers' gradients are computed one by one. Convolutions are faster that way, and the
+        # activations of a language model, which has frozen parameters, are much of the memory.
+        plain = LaunchPlan(cpu.ByRow, _SHORT)
     else:
         plain = LaunchPlan(cpu.InPlace, _SHORT)
 
@@ -104,12 +109,13 @@ def choose(
     if program.placement.has_several_processes:  # no fallback, since not all might take it together
         return [LaunchPlan(compiled.Looped, blocks, length)]
     host_data_plan = LaunchPlan(compiled.Looped, blocks, length, has_fallback=True)
+    # This plan also keeps the training set on the devices.
     resident_plan = host_data_plan._replace(blocks=blocks._replace(is_resident=True))
     return [resident_plan, host_data_plan, plain._replace(is_last_resort=True)]
 
 
 Arguments = tuple[WorkerState, Tally, Inputs]
-"""The arguments of a launch."""
+"""The arguments of a launch: the workers' state, the running sums of their losses, and a block."""
 
 
 class Compiler:
@@ -135,7 +141,7 @@ class Compiler:
         settings = self._engine.settings
         workload = program.workload(batch)
         is_group = self._num_runs > 1
-        launches = common(
+        launches = common(  # all runs of a group get the same plans
             choose(settings, program, workload, run_rounds.rounds, is_group)
             for run_rounds in rounds.of_runs
         )
@@ -165,7 +171,8 @@ class Compiler:
         state, tally, inputs = arguments
         key = (launch.implementation, signature([tally, inputs]))
         steps = program.steps.get(key)
-        # Cached steps are checked again on the first call if the budget includes evaluations.
+        # Cached steps may have been checked without this group's evaluations. So if the budget includes
+        # evaluations, the first call checks the memory again.
         must_reserve = steps is None or (self._is_first and self._budget.evaluates)
         try:
             if steps is None:
@@ -194,19 +201,20 @@ class Compiler:
 
     def _require_match(self, steps: Compiled) -> None:
         """Compares the program that holds the collectives with those of the other processes."""
-        stepping = self._program.stepping
+        placement = self._program.stepping  # of the workers whose steps are launched together
         names = steps.programs.keys() & {"step", "steps", "exchange"}  # other programs send nothing
-        if names and stepping.has_several_processes:
+        if names and placement.has_several_processes:
             is_fused = isinstance(steps, compiled.Fused)
-            platform = stepping.devices[0].platform
+            platform = placement.devices[0].platform
             peers.require_match(self._engine, steps.programs[names.pop()], platform, is_fused)
 
     def _build(self, launch: LaunchPlan, batch: PyTree, arguments: Arguments) -> Compiled:
+        """Compiles a plan's steps, and reuses the cached programs that compute the same."""
         program = self._program
-        code = (launch.implementation, program.code_of_steps(batch), signature(arguments))
+        steps_key = (launch.implementation, program.code_of_steps(batch), signature(arguments))
 
         def cache(name: Hashable, make: Callable[[], object]) -> object:
-            return program.cache((name, code), make)
+            return program.cache((name, steps_key), make)
 
         remedy = capacity.smaller_step(program.step.config, program.stepping)
         with (
@@ -217,6 +225,7 @@ class Compiler:
 
 
 def _warn_if_ignored(settings: SharedSettings, launch: LaunchPlan) -> None:
+    """Warns if the plan does not take the number of steps that `--steps-per-launch` asks for."""
     wanted = settings.steps_per_launch
     if wanted in ("auto", launch.length):
         return

@@ -1,7 +1,6 @@
 """Checks that a run's steps and evaluations fit in memory. Only this module sets `Program.memory`.
 
-*Held* bytes stay allocated between launches, and *temporary* bytes are needed only during one. A
-*cohort* is the set of workers that a compiled step takes at once.
+*Held* bytes stay allocated between launches, and *temporary* bytes are needed only during one.
 """
 
 from collections.abc import Sequence
@@ -57,7 +56,8 @@ class MemoryBudget(NamedTuple):
         host = self.engine.host
         cohort = program.cohorts.placement
         if cohort is not program.stepping:
-            # The steps take a copy of a cohort's rows, so the state of all workers is held in addition.
+            # With --participation, a step computes only some workers, the cohort, on a copy of their
+            # rows. So the state of all workers, which `program.stepping` places, is held in addition.
             worker_bytes = capacity.num_bytes(state) // cohort.num_workers
             state_bytes_per_device = worker_bytes * program.stepping.workers_per_device
             needed = needed._replace(held=needed.held + state_bytes_per_device)
@@ -68,6 +68,7 @@ class MemoryBudget(NamedTuple):
             capacity.require_steps_fit(needed, state, program.stepping, program.step.config, host)
             evaluation_bytes = self._evaluation_bytes(needed.held, host)
         needed = needed._replace(temporary=max(needed.temporary, evaluation_bytes))
+        # The sum of the held and the temporary bytes must leave the headroom free.
         if needs_headroom and capacity.free(program.local, host, sum(needed) / (1 - _HEADROOM)) < 0:
             raise DoesNotFitError
         program.memory = (needed, host)
@@ -97,8 +98,8 @@ class MemoryBudget(NamedTuple):
         program = self.engine.program
         state = program.worker_state
         devices_per_worker = settings.devices_per_worker
-        # Each device scores a copy of a model, and the first worker's devices also hold the mean. If
-        # devices share a memory, as CPUs do, that one mean is divided among them.
+        # Each device scores one copy of a model, and the first worker's devices also hold the mean
+        # replica. If devices share a memory, as CPUs do, each is charged its part of that one mean.
         copies = 1 + 1 / max(capacity.num_sharing(program.local) // devices_per_worker, 1)
         if self.scores_initial:  # the model is initialised again, with a row for each worker
             copies += program.local.workers_per_device

@@ -1,7 +1,7 @@
 """Compiles again until the programs of all processes can communicate with each other.
 
-If they cannot, `Program.matches_peers` changes the `Program`, so that the next attempt leaves out more
-of what may differ between machines. It has two such changes, and after those it raises.
+If they cannot, `Program.matches_peers` changes how the next attempt compiles: first the gradient gets a
+program of its own, and then matrix products get a fixed order. If the programs still differ, it raises.
 """
 
 from collections.abc import Callable

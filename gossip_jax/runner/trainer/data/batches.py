@@ -48,7 +48,7 @@ class Batches:
 
     def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
         """Divides the data. `worker` is one whose stream this process can read. Raises ValueError."""
-        cursor = config.cursor
+        cursor = config.cursor  # in a branch on the same data, how far the parent had read; else None
         config = as_first_run(config)
         self.settings = config.training
         self._worker = worker
@@ -58,7 +58,7 @@ class Batches:
         self.shards = divided.shards
         self.validation = divided.validation
         self.label_counts = divided.label_counts
-        if cursor and cursor.resized:
+        if cursor and cursor.resized:  # the earlier number of workers and their cursor, if it changed
             self.shards = _dealt(config, dataset, *cursor.resized)
             self.label_counts = None
         self.updates_per_epoch = divided.updates_per_epoch
@@ -89,7 +89,11 @@ class Batches:
         return _are_equal(self._first_batch, self._call_stream(self._worker, range(1, 2)))
 
     def require(self, used: set[KeyPath]) -> None:
-        """Raises ValueError, now or when they are read, unless JAX can hold the task's columns."""
+        """Raises ValueError if an integer that the task uses does not fit JAX's dtypes.
+
+        `used` holds the paths of the columns that the task reads. A source and the later batches of a
+        stream are checked when they are read.
+        """
         self._used = used
         for name in ("train", "validation", "test"):
             examples = getattr(self._dataset, name)
@@ -111,6 +115,7 @@ class Batches:
         """
         if self.is_streamed and not self.settings.shuffle_intervals:
             return self._call_stream(worker, range(int(steps[0]), int(steps[-1]) + 1))
+        # `places` [steps, B] index the shard, and `passes` says how often it was traversed before.
         passes, places = self.order.visits(worker, steps)
         if self.shards is None:  # a stream whose examples are shuffled within each epoch
             epoch = self._call_stream(worker, self.order.steps_of(self.order.epoch_of(steps[0])))
@@ -131,6 +136,7 @@ class Batches:
 
     def piece_of(self, steps: np.ndarray | int) -> np.ndarray:
         """Returns the piece that holds each step."""
+        # `order.interval` is the number of steps in an epoch.
         epochs, offsets = np.divmod(np.asarray(steps, np.int64) - 1, self.order.interval)
         return epochs * self._pieces_per_epoch + offsets * self._pieces_per_epoch // self.order.interval
 
@@ -138,7 +144,7 @@ class Batches:
         """Returns the steps of a piece."""
         num_pieces = self._pieces_per_epoch
         epoch, index = divmod(piece, num_pieces)
-        # Both bounds are rounded up.
+        # Both bounds are rounded up, which inverts the rounding down in `piece_of`.
         start = divide_rounding_up(index * self.order.interval, num_pieces)
         stop = divide_rounding_up((index + 1) * self.order.interval, num_pieces)
         return self.order.steps_of(epoch + 1)[start:stop]
@@ -164,7 +170,7 @@ class Batches:
         A stream may seed a generator with the first step of a call, or pad to its longest example. So
         this reads `length` steps in one call, and compares the first and the last with separate calls.
         """
-        if self.settings.shuffle_intervals:
+        if self.settings.shuffle_intervals:  # an earlier release's run shuffles each epoch as a whole
             return True
         if not self.is_repeatable:
             return False
@@ -200,6 +206,7 @@ def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> 
     """
     assert config.training.origin is not None
     origin = dataclasses.replace(config.training.origin, cursor=cursor)
+    # The batch size is a placeholder, on which the result does not depend.
     earlier_config = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)
     earlier_batches = Batches(earlier_config, dataset)
     assert earlier_batches.shards is not None

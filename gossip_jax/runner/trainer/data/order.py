@@ -23,7 +23,7 @@ _ASYNCHRONOUS_STEPS = 32  # the `interval` of asynchronous workers, whose epochs
 
 
 def has_epochs(config: Resolved) -> bool:
-    """Returns whether the settings ask for a new permutation of each shard in each epoch."""
+    """Returns whether each epoch is a new permutation of each shard: with epochs and equal shards."""
     is_by_epochs = config.training.eval_every is None and not config.asynchrony.asynchronous
     return is_by_epochs and config.data.shards in EQUAL
 
@@ -52,6 +52,7 @@ class Order:
         # The examples that each worker has read before this run.
         self._read_before = math.ceil(self._cursor.examples / self._settings.workers)
         self._cycles = config.cursor is not None or not has_epochs(config)
+        # `shuffle_intervals`, a setting of earlier releases, also shuffles each epoch of a cycling run.
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
         # These cache each worker's latest epoch as (number, positions), and pass as (number, places).
         self._epochs: dict[int, tuple[int, np.ndarray]] = {}
@@ -101,8 +102,9 @@ class Order:
             return epoch - 1, positions
         passes, places = np.divmod(positions, self._sizes[worker])
         if self._cursor.resized:
-            # Shards that were dealt restart their count of passes. No earlier run took more passes than
-            # steps, so this offset gives them numbers that have not been used.
+            # The number of workers has changed, so the shards were `dealt` anew, and their passes count
+            # from 0 again. No earlier run took more passes than steps, so this offset gives them
+            # numbers that have not been used.
             _, earlier_cursor = self._cursor.resized
             passes = passes + earlier_cursor.steps
         return passes, places
@@ -115,7 +117,8 @@ class Order:
         steps = self.steps_of(epoch)
         batch_size = self._settings.local_batch
         num_examples = len(steps) * batch_size
-        indices = np.array([(steps.start, worker) for worker in workers])  # as in `train_epoch`
+        # Each pair is folded into the key, as `train_epoch` does.
+        indices = np.array([(steps.start, worker) for worker in workers])
         if self._is_asynchronous:
             seeds = ([self._settings.seed, worker, steps.start] for worker in workers)
             orders = [np.random.default_rng(seed).permutation(num_examples) for seed in seeds]
@@ -160,7 +163,11 @@ class Order:
         return (pass_numbers * shard_size + places).reshape(-1, batch_size)
 
     def _pass_length(self, size: int) -> int:
-        """Returns how much of a shard a pass reads. An epoch leaves out an incomplete batch."""
+        """Returns how much of a shard a pass reads.
+
+        That is all of it, unless this run continues one that had epochs (`Cursor.epoch`). A pass is
+        then one of those epochs, which left out an incomplete batch.
+        """
         if self._cursor.epoch is None:
             return size
         _, epoch_examples = self._cursor.epoch

@@ -115,6 +115,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
             f"{flag('shards', options.shards)} needs classes, and the task has no labels function"
         )
     divide = sharding.divide if is_equal else sharding.divide_unequally
+    # The indices and their labels are divided together, so `labels` then has a row for each worker.
     shards, labels = divide(
         (train, labels), np.asarray(ids), workers, options.shards, options.dirichlet_alpha, key
     )
@@ -133,6 +134,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
 def missing_validation(dataset: Dataset) -> str | None:
     """Returns why a source's held-out examples cannot validate, if the run needs them to; else None."""
     if dataset.validation is None and isinstance(dataset.train, LazyExamples) and dataset.train.unfit:
+        # `unfit` is a phrase such as "is random".
         return (
             f"the training set {dataset.train.unfit}, so it needs a validation set of its own, as in "
             f"Dataset(validation=...)"
@@ -143,8 +145,8 @@ def missing_validation(dataset: Dataset) -> str | None:
 def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, PyTree]:
     """Returns the indices of the training examples in random order, and the validation examples.
 
-    Those are None if nothing is held out because of `missing_validation`. The setting `holds_out_tenth`
-    keeps the split of earlier releases, which may hold out more examples than are scored.
+    The latter are None if nothing is held out because of `missing_validation`. The setting
+    `holds_out_tenth` keeps the split of earlier releases, which may hold out more than is scored.
     """
     settings = config.data
     indices = np.arange(data.number_of(dataset.train))
@@ -167,6 +169,7 @@ def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, 
     train = data.first(train, settings.train_examples)
     if settings.shards == "by_group":
         ids = data.classes_of(dataset.train, config.task.groups, train)
+        # Each worker needs a group to train on. If too few are left, the split is made again.
         if ids is not None and len(np.unique(ids)) < config.training.workers:
             train, held_out = _hold_out_sparing_groups(config, dataset.train, num_held_out, key)
     return train, data.take(dataset.train, held_out[:num_scored])

@@ -1,4 +1,4 @@
-"""Reads a source or a stream a few blocks ahead of the steps, and digests what the steps have used.
+"""Reads a source or a stream ahead of the steps, and digests what the steps have used.
 
 It reads in pieces: a piece is one worker's batches for some consecutive steps. The digests let a
 resumed run find out whether its data has changed. Some pieces also get a sketch: a summary that can be
@@ -120,7 +120,7 @@ class ReadAhead:
         """
         self._is_serving = True
         with ThreadPoolExecutor(1) as thread:
-            steps = thread.submit(xla.as_here(take_steps))
+            steps = thread.submit(xla.as_here(take_steps))  # with this thread's JAX settings
             steps.add_done_callback(lambda _: self._stop_serving())
             try:
                 while key := self._next(lambda: stopped.is_set() or must_stop()):

@@ -36,7 +36,7 @@ class Host(NamedTuple):
 
     needed: int = 0  # bytes in addition to what its devices hold, even if these are CPUs
     share: float = math.inf  # its part of the memory limits that it has in common with other processes
-    on_device: int = 0  # the result of `in_use`
+    on_device: int = 0  # the most bytes that arrays from before the run take on one of its devices
 
     @property
     def available(self) -> float:
@@ -45,7 +45,7 @@ class Host(NamedTuple):
 
 
 class Evaluation(NamedTuple):
-    """What scoring needs on one device, beside the `held` of training."""
+    """What scoring needs on one device, beside `Memory.held`."""
 
     models: int  # bytes of the mean replica, and of the copy that is scored
     activations: int  # bytes, for one batch
@@ -61,8 +61,8 @@ class Exchange(NamedTuple):
 
     def added_to(self, steps: Memory, overlaps: bool) -> Memory:
         """Returns what a device needs for the steps and the exchanges together."""
-        # With overlap, the last exchange works on a copy. It runs after the steps, so that copy and
-        # their temporary memory are not needed at once.
+        # With --overlap, the last exchange works on a copy of the held arrays. It runs after the steps,
+        # so that copy and their temporary memory are not needed at once.
         final_copy_bytes = self.held if overlaps else 0
         return Memory(steps.held + self.held, max(steps.temporary, final_copy_bytes) + self.running)
 
@@ -72,10 +72,14 @@ UNSHARED = Host()
 
 
 def host_share(processes: ProcessGroup, num_workers: int) -> float:
-    """Divides a machine's limits among its processes, by their workers. All processes must call it."""
+    """Returns the bytes of its machine's memory that this process may use. All processes must call it.
+
+    Each limit is divided among the processes under it, in proportion to their workers, and the smallest
+    part counts. A single process gets infinity.
+    """
     if processes.size == 1:
         return math.inf
-    limits = {"": memory.physical()} | memory.cgroup_limits()
+    limits = {"": memory.physical()} | memory.cgroup_limits()  # bytes, by the name of the cgroup
     address = processes.hosts[processes.ids[processes.rank]]
     counts = processes.worker_counts(num_workers)
     # Processes have a limit in common if its machine and its name agree. A checksum stands for both.
@@ -93,7 +97,10 @@ def host_share(processes: ProcessGroup, num_workers: int) -> float:
 
 
 def states_on_host(config: Resolved, processes: ProcessGroup) -> int:
-    """Returns how many workers' states this process copies, for its snapshot and its checkpoints."""
+    """Returns how many workers' states this process copies to the host.
+
+    The copies serve checkpoints, and the snapshot in memory from which a run recovers a lost process.
+    """
     if processes.snapshots is None and config.output.checkpoint_every == 0:
         return 0
     if processes.is_first and config.output.checkpoints == "gathered":
@@ -153,10 +160,10 @@ def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UN
 
 
 def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
-    """Returns how many devices share a memory, the other bytes that it must hold, and its size.
+    """Returns how many devices share a memory, the bytes of saved copies in it, and its size.
 
-    CPUs share the host's memory, which also holds `Host.needed`. An accelerator has a memory to itself,
-    whose size is given without the process's other arrays.
+    CPUs share the host's memory, which also holds the copies of the state (`Host.needed`). An
+    accelerator has a memory to itself, whose size is given without the process's other arrays.
 
     Raises:
       ValueError: the devices are accelerators, and the host's memory is too small.
@@ -183,7 +190,7 @@ def _where(placement: gj.Placement, host: Host) -> str:
     """Returns the words that say in a message which memory is meant."""
     if placement.devices[0].platform == "cpu":
         return _on_host(host)
-    if host.on_device > 0.01 * memory_of(placement)[1]:
+    if host.on_device > 0.01 * memory_of(placement)[1]:  # more than 1% of the device's memory
         return f" on a device, beside {decimal(host.on_device)} of this process's other arrays"
     return " on a device"
 

@@ -65,7 +65,7 @@ def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> l
 def describe(placement: gj.Placement, processes: ProcessGroup = SINGLE_PROCESS) -> str:
     """Returns a line such as "devices: 4 x NVIDIA L4; 8 workers, 2 on each device"."""
     devices = jax.devices()
-    num_device_sets = len(placement.devices)
+    num_device_sets = len(placement.devices)  # it lists only the first device of a sharded worker
     num_used = num_device_sets if placement.mesh is None else placement.mesh.size
     workers = f"{placement.num_workers} worker{'s' if placement.num_workers > 1 else ''}"
     if num_used == 1:
@@ -287,6 +287,7 @@ class ShardedPlacement(gj.Placement):
 
     def gather(self, tree: Any) -> Any:
         """Returns the values of all workers on the host, with their shards joined."""
+        # Gathering relies on `share` to replicate an array, which only the base class's always does.
         return gj.Placement(**vars(self)).gather(tree)
 
     def local_view(self, tree: Any) -> Any:

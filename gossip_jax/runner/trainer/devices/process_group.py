@@ -3,8 +3,6 @@
 The processes agree to pause at the same step by polls, without waiting for each other's messages. About
 every 1.5 seconds, at the same step in all of them, each process posts a vote and reads the votes of the
 previous poll, which have had that time to arrive. A vote holds a `PauseRequest` and a `Timing`.
-
-A *generation* is one set of trainers. A new one starts when a process is lost or joins.
 """
 
 import base64
@@ -40,13 +38,14 @@ class ProcessGroup:
       size: the number of present processes.
       ids: their IDs, in ascending order.
       rank: the position of this one among them, in the order of their IDs.
-      hosts: the address of each process, by its ID; empty without a coordinator.
+      hosts: the address of each present process, by its ID; empty without a coordinator.
       device_kinds: the model of each device, by its `id`; JAX gives remote GPUs the local one's name.
       division: the number of workers of each process, by its ID; empty if all have equally many.
       has_restarted: whether a process was lost, or has joined, since the command started.
-      has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
-      snapshots: where to put the state at each pause; None without a supervisor.
-      has_snapshots: whether any process holds a snapshot from an earlier generation.
+      has_trained: whether an epoch began before such a restart, even if all its processes are lost.
+      snapshots: the memory that gets a copy of the state at each pause, and outlasts a restart; None
+        if no supervising process restarts this one.
+      has_snapshots: whether any process holds such a copy from before the restart.
       is_branch: whether any of several processes gave `--init-from`, even one that has left.
       newcomers: the processes that are joining a run under way, which continues if they fail.
       lock_timeout: seconds that a lost process has to release the run's directory; None if none is
@@ -296,7 +295,7 @@ class Polls:
         votes = np.array(collect(), float)  # a row for each process: its request, then its `Timing`
         requests = votes[:, 0]
         timings = votes[:, 1:]
-        seconds = float(timings[:, 0].max())
+        seconds = float(timings[:, 0].max())  # the largest `Timing.seconds`
         if self.timings:
             # The decay is a rational function, since `exp` may round differently on another machine.
             decay = _HALF_LIFE / (_HALF_LIFE + seconds)

@@ -67,7 +67,7 @@ def fits(size: int, free: float) -> bool:
 
 
 class Resident:
-    """Caches the `Rows` of a run by the identity of the host's sets that they were made from."""
+    """Caches a run's `Rows` on the devices, by the `id` of the datasets that they were made from."""
 
     def __init__(self) -> None:
         self._placed: dict[tuple[int, ...], tuple[Sequence[PyTree], Rows]] = {}

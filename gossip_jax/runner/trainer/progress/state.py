@@ -1,8 +1,7 @@
-"""The state of a run between two steps, with its workers' shares and its count of other bytes.
+"""The state of a run between two steps, its workers' shares, and the bytes sent beside the protocol's.
 
-A worker's *share* is its relative number of steps under `--balance`. *Other bytes* are those that are
-sent beside the protocol's. A worker is *present* unless its process is lost, and *active* if it is not
-isolated either.
+A worker is *present* unless its process is lost, and *active* if it is not isolated either: excluded
+from the run after it became non-finite.
 """
 
 import bisect
@@ -104,7 +103,7 @@ class MeanReplica(NamedTuple):
     model_state: Any
     distance: float  # the consensus distance
     equals: tuple[int, ...] = ()  # the workers whose models are known to equal this one
-    is_coded: bool = False  # whether the parameters are an estimate; see `mean_replica`
+    is_coded: bool = False  # whether the parameters were sent quantised, and so are an estimate
 
 
 class Scores(NamedTuple):
@@ -117,7 +116,7 @@ class Scores(NamedTuple):
 
 
 class WorkerLoss(NamedTuple):
-    """A worker's loss on its own batches since the last validation. See `step.Column`."""
+    """A worker's loss on its own batches since the last validation."""
 
     total: str = "0"  # as text, since JSON has no infinity
     steps: str = "0"
@@ -164,7 +163,7 @@ class Progress(NamedTuple):
     offset: int = 0  # the steps trained since the last complete epoch
     scores: Scores | None = None  # of this state on the validation set
     loss: EpochLoss = EpochLoss()
-    exchange: ExchangeState = None  # of --overlap
+    exchange: ExchangeState = None  # the pending exchange of --overlap
     shares: Shares | None = None  # of --balance
     before_end: Progress | None = None
     """If the run's end completed a pending exchange, the state before that. Training resumes there."""
@@ -213,7 +212,7 @@ class Epoch(NamedTuple):
 
 
 MEAN_SHARE = 0.1
-"""The share of the protocol's bytes up to which validations form the mean replica."""
+"""The fraction of the protocol's bytes up to which validations form the mean replica."""
 
 
 @dataclasses.dataclass
@@ -247,8 +246,8 @@ def bytes_of_mean(
 ) -> int:
     """Returns the bytes that all processes send to form the mean of states like one worker's `state`.
 
-    The parameters take a ring all-reduce, in float32 or wider unless they are coded. The model states
-    take an all-gather.
+    The parameters take a ring all-reduce, in float32 or wider. If `is_coded`, those that can be
+    quantised are sent that way. The model states take an all-gather.
     """
 
     def reduced_bytes(leaf: jax.ShapeDtypeStruct) -> int:

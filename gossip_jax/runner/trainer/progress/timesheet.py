@@ -62,6 +62,7 @@ class Timesheet(Stopwatch):
 
     @override
     def enter(self, phase: str) -> None:
+        """Starts a phase, and counts the previous one's waits at barriers as waiting for peers."""
         previous_phase = self.phase
         waited_before = self._waited
         self._waited = self._processes.seconds_waited
@@ -101,7 +102,7 @@ class Timesheet(Stopwatch):
         meter.process_totals = process_totals
         meter.worker_totals = worker_totals
 
-        if self.of_workers:  # the driver scores and saves for all of them, while they train
+        if self.of_workers:  # the main process scores and saves for all workers, while they train
             seconds = worker_seconds + process_seconds * np.isin(ACTIVITIES, ("scoring", "saving"))
         else:
             seconds = np.full((self._processes.num_processes, len(ACTIVITIES)), np.nan)
