@@ -360,7 +360,7 @@ def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str,
     alpha = control.at("alpha", steps)
     if alpha is not None:
         values["alpha"] = alpha
-    if "gain" not in config.spec.traced:
+    if "gain" not in config.spec.traced:  # the protocol's options that the steps take as arguments
         return values
     full_gain = config["gain"]
     if full_gain is None:  # the user has not set it, so it follows p and α

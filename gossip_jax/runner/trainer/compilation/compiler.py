@@ -204,7 +204,7 @@ class Compiler:
         placement = self._program.stepping  # of the workers whose steps are launched together
         names = steps.programs.keys() & {"step", "steps", "exchange"}  # other programs send nothing
         if names and placement.has_several_processes:
-            is_fused = isinstance(steps, compiled.Fused)
+            is_fused = isinstance(steps, compiled.Fused)  # that program also computes the gradient
             platform = placement.devices[0].platform
             peers.require_match(self._engine, steps.programs[names.pop()], platform, is_fused)
 
