@@ -63,7 +63,8 @@ def _second_momentum(setup: RunSpec) -> str | None:
     """Warns of SGD's momentum under a protocol that brings a momentum itself."""
     config = setup.config
     momentum = config.optimization.momentum
-    # Such a protocol is known by its default of 0 for SGD's momentum.
+    # Such a protocol is known by its default of 0 for SGD's momentum. `config.unused` names the
+    # settings that this run does not read.
     if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
         return None
     return (
@@ -73,7 +74,10 @@ def _second_momentum(setup: RunSpec) -> str | None:
 
 
 def _disconnected(setup: RunSpec) -> str | None:
-    """Warns if the graph, the pace or lost workers leave sets of workers without any contact."""
+    """Warns if a user's graph, stragglers or lost workers leave sets of workers without any contact.
+
+    `--pace` simulates stragglers: it gives each worker the interval between the steps that it takes.
+    """
     config = setup.config
     workers = setup.engine.workers
     pace = config["pace"]
@@ -116,6 +120,7 @@ def _disconnected(setup: RunSpec) -> str | None:
 def _period_too_long(setup: RunSpec) -> str | None:
     period = setup.config.sync_period
     steps = setup.engine.steps_after(setup.config.training.epochs)
+    # A user's protocol may state a period itself. That one counts, although `--period` is unused.
     is_ignored = "period" in setup.config.unused and period == setup.config["period"]
     if is_ignored or period <= steps or not setup.engine.are_all_there:
         return None
@@ -170,9 +175,10 @@ def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
             f"{flag('outer_momentum', 0)}"
         )
     synchronisations = setup.engine.steps_after(config.training.epochs) // config.sync_period
+    # A branch, which has an `origin`, may take over the momentum of its parent.
+    has_settled = config["resume"] or (config["origin"] and config["origin"].has_outer_momentum)
     # The oscillation that a momentum β excites shrinks by a factor of about √β per outer step, and so
     # by a factor of e in 2 / (1 - β) outer steps.
-    has_settled = config["resume"] or (config["origin"] and config["origin"].has_outer_momentum)
     if has_settled or not (momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
         return None
     return (
@@ -185,7 +191,8 @@ def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
 def _weight_drains(setup: RunSpec) -> str | None:
     """Warns if fast workers on a directed graph give away their push-sum weight."""
     pace = setup.config.faults.pace
-    if not (setup.config.spec.conserved and pace):  # Push-sum's weights are a conserved state.
+    # `conserved` lists the protocol's states whose sum over workers is constant, as push-sum's is.
+    if not (setup.config.spec.conserved and pace):
         return None
     fastest_workers = [worker for worker, interval in enumerate(pace) if interval == min(pace)]
     fastest = setup.draw.graph.subgraph(fastest_workers)
@@ -218,6 +225,7 @@ def _unequal_weights(setup: RunSpec) -> str | None:
     """Warns if mixing does not preserve the mean replica, so that some workers count more."""
     spec = setup.config.spec
     some_are_missing = len(set(setup.config.faults.pace)) > 1 or not setup.engine.are_all_there
+    # Only protocols that mix by a graph's weights are at risk, unless they conserve a push-sum weight.
     if spec.rounds not in ("graph", "fixed graph") or spec.conserved:
         return None
     if preserves_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=some_are_missing):
@@ -270,6 +278,7 @@ def _unequal_shares(setup: RunSpec) -> str | None:
             f"{flag('balance', True)} compares the speeds of processes, and there is only one; "
             f"{flag('shares')} fixes them"
         )
+    # With `has_own_data`, the processes may read different streams.
     if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
         weighs_by_steps = config.communication.worker_weights == "steps"
         cost = "its data counts by the square of its speed" if weighs_by_steps else "it reads less"
@@ -280,14 +289,12 @@ def _unequal_shares(setup: RunSpec) -> str | None:
 
 
 def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
-    """Describes how much the data of slow workers counts after `steps` steps; None if none is slow.
-
-    A worker's share is the number of steps that it takes between exchanges, relative to the others.
-    """
+    """Describes how much the data of slow workers counts after `steps` steps; None if none is slow."""
     history = shares.up_to(steps).history
     starts = np.array([start for start, _ in history])
     weights = np.array([worker_shares for _, worker_shares in history])
-    # Each row is an interval in which the shares are constant, and each column is a worker.
+    # `own_steps` counts the steps that each worker has taken by a step of the run. Each row of the
+    # differences is an interval in which the shares are constant, and each column is a worker.
     steps_by_interval = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
     steps_taken = steps_by_interval.sum(axis=0)
     # A replica's weight is its worker's share only with `--worker-weights steps`. Otherwise it is the
@@ -305,7 +312,7 @@ def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
         if len(workers) > _MOST_WORKERS:
             worker_names += " ..."
         noun = "workers" if len(workers) > 1 else "worker"
-        if setup.batches.shards is None:
+        if setup.batches.shards is None:  # The data is a stream.
             unread = f"{1 - step_count / steps:.0%} of its batches stay unread"
         else:
             shard_size = sizes_of(setup.batches.shards)[workers].mean()
@@ -332,6 +339,7 @@ def _user_schedule_lags(setup: RunSpec) -> str | None:
     config = setup.config
     if not (config["balance"] or config.skips_steps or config["participation"] < 1):
         return None
+    # `OWN` says that the task sets the learning rate. Without a `Task.schedule`, its optimizer does.
     if config.optimization.schedule != OWN or config.task.import_task().schedule is not None:
         return None
     return (
@@ -352,11 +360,12 @@ def _wasted_bytes(setup: RunSpec) -> str | None:
         return None
     if config.varies("p") or config.has_own_peers or len(setup.engine.program.placement.devices) == 1:
         return None
-    # No route wastes bytes if each connects at most one pair of workers.
+    # No route wastes bytes if each connects at most one pair of workers. `receives` is [routes, W].
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None
     # The rounds are drawn with a period of 1, so that the period makes none of them silent.
     rounds = drawn_rounds.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
+    # Only the ratio of the bytes matters, so one number stands for the parameters.
     sampled_traffic = traffic.point_to_point(rounds, np.zeros(1))
     sent_bytes = sampled_traffic.bytes_sent.sum()
     needed_bytes = sampled_traffic.bytes_needed.sum()
@@ -380,7 +389,7 @@ def _unread_examples(setup: RunSpec) -> str | None:
     if setup.batches.shards is None:
         unread = f"about {1 - participation:.0%} of the stream's batches stay unread"
         return f"with {flag('participation')}, {unread}" if participation < 1 else None
-    if config["shards"] in EQUAL and participation == 1:
+    if config["shards"] in EQUAL and participation == 1:  # An epoch then reads all shards alike.
         return None
     shard_sizes = sizes_of(setup.batches.shards)
     steps = setup.engine.steps_after(config["epochs"])
@@ -404,7 +413,7 @@ def _narrow_parameters(setup: RunSpec) -> str | None:
     params = setup.engine.worker_state.params
     # If the task wraps its optimizer, the arrays that the wrapper passes on are checked, since they may
     # be master weights in float32. The first of the step's `parts` is the learning rate.
-    if step.usage.accepted_by_wrapper is not None:
+    if step.usage.accepted_by_wrapper is not None:  # It is None without a wrapper.
         params = optimizer_needs.inside_wrapper(config, step.parts(config.traced)[0], params)
     narrow = {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}
     if not narrow:
@@ -416,12 +425,13 @@ def _narrow_parameters(setup: RunSpec) -> str | None:
 
 
 def _statistics(setup: RunSpec) -> str | None:
-    """Warns if --share-statistics has no effect, or is missing where workers sit out some rounds."""
+    """Warns if --share-statistics has no effect, or is missing under client sampling."""
     is_shared = setup.config["share_statistics"]
     is_sampled = setup.config["participation"] < 1
     has_state = statistics.has_shared_arrays(setup.engine.worker_state.model_state)
     if is_shared and not (is_sampled or has_state):
         return f"{flag('share_statistics', True)} has no effect: the model has no state"
+    # `step.shared` lists the leaves of the model state that are averaged with the gradients.
     if is_shared and setup.config.spec.averages_gradients and not setup.engine.program.step.shared:
         return f"{flag('share_statistics', True)} has no effect: training reads no state that differs"
     if is_sampled and has_state and not is_shared:

@@ -25,7 +25,10 @@ _FROZEN_BY_PYTHON = 10_000
 
 
 class _Console(Console):
-    """Prints text literally. A quiet console turns its warnings into Python warnings."""
+    """Prints text literally, in a notebook to the output of its `cell`.
+
+    A quiet console turns its warnings into Python warnings.
+    """
 
     def __init__(self, quiet: bool, cell: Cell | None):
         cell_options = (
@@ -50,6 +53,7 @@ def call(quiet: bool) -> Iterator[Console]:
 
     Do the work in a separate function, so that its variables are gone when the memory is freed.
     """
+    # The user's code may have changed since the last call, so its imports, graphs and traces expire.
     loading.forget_edited()
     user_objects.forget_graphs()
     retracing.begin_call()
@@ -67,7 +71,8 @@ def call(quiet: bool) -> Iterator[Console]:
             stderr = functools.partial(announce, stream="stderr")
             stack.enter_context(redirected(progress, console if quiet or cell else stderr))
             stack.enter_context(jax.set_mesh(None))  # A run creates its mesh itself.
-            stack.enter_context(loading.noting_imports())  # A task's functions may import modules too.
+            # The modules that a task's functions import while they run must expire too.
+            stack.enter_context(loading.noting_imports())
             yield console
     except BaseException as error:
         _clear_frames(error)

@@ -61,6 +61,7 @@ def _traffic(setup: RunSpec) -> str:
     steps = setup.engine.steps_after(config.training.epochs)
     if config.is_controlled:
         return "network: as the controller decides"
+    # The first steps stand for all, unless p changes or a user's function draws the rounds.
     is_steady = not (config.varies("p") or config.has_own_peers)
     counted_steps = steps
     if is_steady:
@@ -97,6 +98,7 @@ def _other_traffic(setup: RunSpec, protocol_bytes: float) -> str:
         return ""
 
     def bytes_per_mean(is_coded: bool) -> float:
+        """Returns a worker's bytes for one mean replica. If `is_coded`, --wire-bits compresses it."""
         return bytes_of_mean(state, num_present, processes.size, is_coded) / settings.workers
 
     num_validations = math.ceil(settings.epochs / settings.validate_every)

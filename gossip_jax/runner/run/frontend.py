@@ -58,15 +58,15 @@ def configure(
     may_use_jax: bool = True,
     divide: CountWorkers | None = None,
 ) -> Resolved:
-    """Returns the settings with which a run trains. Nothing changes them afterwards.
+    """Returns the settings with which a run trains.
 
-    It counts the workers, merges the settings of a run that continues, creates the CPU devices that
-    they need, resolves them, warns of those without effect, and turns on the cache.
+    It counts the workers, merges the settings of a resumed run, creates the CPU devices that they need,
+    fills in the defaults, warns of settings without effect, and turns on the compilation cache.
 
     Args:
       given: the settings as the user gave them.
       count_workers: called for `--workers auto`.
-      may_use_jax: False in a supervisor, whose children create the devices.
+      may_use_jax: False in a process that only supervises, and whose children create the devices.
       divide: divides the workers among the processes, if there may be several.
 
     Raises:
@@ -82,6 +82,7 @@ def configure(
     resumed_path = given.output.resume
     if resumed_path is not None:
         stored = resume.stored_config(resumed_path)
+        # Only the settings that the user has named or changed replace the stored ones.
         given = resume.checked(stored, stored.replace(**given.given()))
     if may_use_jax:
         make_devices(given)
@@ -96,7 +97,7 @@ def configure(
     logs.require_installed(config.output.log)
     if config.output.cache:
         cache.use()
-    config = resume.located(config, given)
+    config = resume.located(config, given)  # This finds the run that `--if-exists resume` continues.
     if divide is None or resume.has_finished(config):
         return config
     worker_counts = divide(config)
@@ -203,7 +204,9 @@ def prepare(
       ValueError: the settings do not fit the data, the devices or the directory.
       OSError: a file cannot be read or written.
     """
-    # If all processes that trained are lost, those that joined since resume from their checkpoint.
+    # After a failure, the processes start again here. The run is then not new if one of them holds a
+    # snapshot of its state in memory, or if training had begun and the directory has the run's files.
+    # So if all processes that trained are lost, those that joined since resume from the checkpoint.
     has_files = processes.has_trained and RunDirectory(out).has_config
     is_new = config.output.resume is None and not processes.has_snapshots and not has_files
     if is_new:
@@ -215,9 +218,9 @@ def prepare(
     if config.output.export is not None:
         export.require_free(config)
     lines = list(describe(config))
-    # The line about the protocol is shown later if its defaults depend on the run's length.
-    has_open_defaults = bool(outer.open_defaults(config))
-    if has_open_defaults:
+    # The last line is about the protocol. It is shown later if its defaults depend on the run's length.
+    needs_length = bool(outer.open_defaults(config))
+    if needs_length:
         lines.pop()
     for line in lines:
         log.info(line)
@@ -231,7 +234,7 @@ def prepare(
     branched = with_origin(config, dataset, processes, _stored_settings(out, processes), parent_folder)
     setup = set_up(branched, dataset, processes=processes)
     require_same_data(setup)
-    if has_open_defaults:
+    if needs_length:
         log.info(list(describe(setup.config))[-1])
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, processes))
     if directory.writes and not processes.is_first:
@@ -263,6 +266,7 @@ def _stored_settings(out: Path, processes: ProcessGroup) -> dict[str, Any] | Non
 
 def require_same_data(setup: RunSpec) -> None:
     """Raises ValueError if this process read other data than the first. Streams may differ."""
+    # `about` describes the data in JSON values, and its `identity` is the checksum, if it has one.
     if not setup.about or setup.batches.is_streamed:
         return
     local_description = strict_json.dumps(setup.about)
@@ -378,7 +382,7 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
     record = directory.read_result()
     try:
         dataset = changes.load(config)
-        if dataset is None:
+        if dataset is None:  # It is a published dataset, which is not downloaded only to compare it.
             return Changes()
         current = Identity(config, dataset, functools.cache(config.task.frozen))
         differences = _changes_since(record, current, config["workers"])
@@ -395,6 +399,7 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
 
 def _changes_since(record: Record, current: Identity, num_workers: int) -> Changes:
     """Returns how the current code and data differ from those of a record."""
+    # The provenance has an entry for each start. "by_worker" has a checksum of each worker's stream.
     if "by_worker" not in record.provenance[-1].get("data", {}):
         return changes.since(record.provenance, current, range(num_workers)) or Changes()
     # With several streaming processes, this machine may have had the data of only some workers.
@@ -412,6 +417,7 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
     """Prints the table of a finished run."""
     result = record.result
     metric = config.task.metric
+    # A route makes all its workers send, so a run may send more bytes than its contacts need.
     needed_bytes = result.bytes_needed_per_worker
     sends_more = needed_bytes is not None and needed_bytes < result.bytes_sent_per_worker
     # Workers on one device send nothing, so the bytes that their contacts need come first.

@@ -57,7 +57,7 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
         identity = Identity(config, dataset, lambda: program.local_frozen)
         examples = dataset.test if split == "test" else _validation_set(model, dataset, identity)
         score = _scorer(config, program, examples)
-        if identity.is_own:
+        if identity.is_own:  # The task is a user's.
             _require_same_eval_params(model, dataset, identity)
         by_worker = _of_replicas(model, config, program, examples, score)
         named_scores = _named(by_worker, config.training.workers)
@@ -88,7 +88,11 @@ def _for_scoring(model: TrainedModel, data_dir: Path | None) -> Resolved:
 
 
 def _validation_set(model: TrainedModel, dataset: Dataset, identity: Identity) -> PyTree:
-    """Returns the task's own validation set, or the examples that the run has held out."""
+    """Returns the validation set that the task gives, or the examples that the run has held out.
+
+    Raises:
+      ValueError: there is neither, or the digests in `identity` show that the split has changed.
+    """
     if dataset.validation is not None:
         return dataset.validation
     examples = validation_set(identity.config, dataset)
@@ -132,6 +136,7 @@ def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: I
             training_config, protocol="no_communication", protocol_info=None
         )
     current = Identity(training_config, dataset, identity.frozen)
+    # The run has stored one set of digests for all processes, or one for each. The first is compared.
     stored_identities = model.provenance.get("identity", ())
     if not stored_identities:
         return
@@ -183,7 +188,7 @@ def _of_replicas(
 
 
 def _named(by_worker: Mapping[int | None, _Scores], num_workers: int) -> dict[str, Any]:
-    """Returns the scores by their names in a run's result. An absent worker has NaN."""
+    """Returns the scores of `_of_replicas` by their names in a result. An absent worker has NaN."""
     named_scores: dict[str, Any] = {}
     for name, mean_replica_score in by_worker[None].items():
         worker_scores = [by_worker.get(worker, {}).get(name, math.nan) for worker in range(num_workers)]
@@ -195,7 +200,7 @@ def _named(by_worker: Mapping[int | None, _Scores], num_workers: int) -> dict[st
 
 def _scores_initial(config: Resolved, dataset: Dataset) -> bool:
     """Returns whether the run's result also has the scores of the untrained model."""
-    if config.training.origin is not None:
+    if config.training.origin is not None:  # The run is a branch.
         return False
     if dataset.scores_initial is None:
         return isinstance(dataset.train, Stream)

@@ -71,6 +71,7 @@ def located(config: Resolved, given: Config) -> Resolved:
         _copy(original, out, may_exist)
     stored = stored_config(out)
     kept_settings = stored.select(name for name in _KEPT_UNLESS_GIVEN if name not in given.given())
+    # The run also keeps the defaults of an earlier release, and those that it derived from its length.
     kept_settings |= kept_defaults(config, stored.settings(), given.given())
     kept_settings |= outer.derived_earlier(config, stored.settings())
     if config.training.steps is not None:  # The epochs were derived from the steps.
@@ -129,6 +130,7 @@ def checked(stored: Resolved, config: Config) -> Config:
     path = stored.output.resume
     assert path is not None
     task = stored.data.task
+    # A task that can be imported is named FILE.py:NAME or MODULE:NAME.
     if task and ":" not in task and config.data.task_object is None:
         raise ValueError(
             f"the task of the run in {path} was passed from Python, so resume it there: "
@@ -141,6 +143,7 @@ def checked(stored: Resolved, config: Config) -> Config:
             f"{flag('out')} for a new run, or continue that one with {flag('resume')} alone"
         )
     config = _without_replaced_settings(stored, config)
+    # If the task's directory has moved, the paths among its arguments move with it.
     moved_args = moved_task_args(
         task, config.data.task_args, stored.data.task_dir, config.data.task_dir
     )
@@ -150,6 +153,7 @@ def checked(stored: Resolved, config: Config) -> Config:
     averages_all = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
     if averages_all and stored["share_statistics"] is None:  # Release 0.10.0 left this setting open.
         not_compared.add("share_statistics")
+    # The settings that affect the result are compared, without paths that differ between machines.
     stored_values = portable(stored.select(names_of("result")))
     new_values = portable(config.select(names_of("result")))
     for name in sorted(stored_values.keys() - not_compared):
@@ -192,7 +196,7 @@ def _without_replaced_settings(stored: Resolved, config: Config) -> Config:
 
 
 def _ranks_alike(stored: TaskInfo | None, requested: TaskInfo | None) -> bool:
-    """Returns whether two versions of a task have the same scored metrics."""
+    """Returns whether two versions of a task have metrics that give the same scores and best epoch."""
     return bool(stored and requested and stored.scored == requested.scored)
 
 
@@ -213,6 +217,7 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
     # The length is fixed if some setting is defined relative to it.
     why_fixed = ""
     scaled_setting = stored.scaled_to_length
+    # `RATES` are p and α, whose schedules may count in percent of the run.
     percent_schedules = [name for name in user_objects.RATES if "%" in str(config[name])]
     if scaled_setting:
         why_fixed = f"with {flag(scaled_setting, stored[scaled_setting])}"
@@ -274,7 +279,7 @@ def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
 
     arguments = [flag(name, value) for name, value in settings.items()]
     for name in user_objects.SETTINGS:
-        if isinstance(config[name], user_objects.Given):
+        if isinstance(config[name], user_objects.Given):  # A Python object must be passed again.
             arguments.append(f"{name}=...")
     prefix = "config=" if config.data.task_object is None else "task, "
     call = f"train({prefix}Config({', '.join(arguments)}))"

@@ -1,8 +1,8 @@
 """`Run`: the one driver of training, for the command, `runner.train` and the rows of a table.
 
-A `Journal` holds a run's history, and a `Progress` its state. An `Epoch` is a `Progress` with the
-metrics of its validation, if it had one; `after` holds an `Epoch` for each run. A snapshot is the copy
-of the state that a supervisor process holds in memory for recovery.
+An `Epoch` is a run's state, its `Progress`, with the metrics of its validation, if it had one. The
+variable `after` holds an `Epoch` for each run. A snapshot is the copy of the state that a supervisor
+process holds in memory for recovery.
 """
 
 import contextlib
@@ -118,7 +118,7 @@ class Run:
         journal = Journal(setup, directory.checkpoints, has_directory=True)
 
         def hint(marks: tuple[str, ...]) -> str:
-            """Says how to start the run again with these values of `--abandon`."""
+            """Says how to start again with these values of `--abandon`, which name work to give up."""
             if is_new:
                 return plain_hint(marks)
             return resume.hint(directory.path, config, flags, abandon=marks)
@@ -134,7 +134,7 @@ class Run:
                 directory.require_checkpoints()
             log.info("there is no checkpoint to resume from: the run begins again at epoch 0")
         _require_usable_disk(journal)
-        # The next saves could replace or delete the checkpoints that the restored state has not passed.
+        # The next saves could replace or delete checkpoints with work that the restored state lacks.
         if left_behind and directory.writes:
             log.warning(directory.set_aside(left_behind))
             directory.rewrite(journal)
@@ -232,7 +232,7 @@ class Run:
                     with writing:
                         self._record(after)
                         self.saver(self.progress)
-                    if not self.position.offset:
+                    if not self.position.offset:  # No step has followed the last complete epoch.
                         shown.update(after)
                     for writer, epoch in zip(writers, after, strict=False):
                         writer(epoch.metrics)
@@ -244,6 +244,7 @@ class Run:
                         after.clear()
             is_single_process = engine.processes.size == 1
             examples_at_once = loop.scored_at_once(engine)
+            # In a single process, a signal also stops the reading of a source for the test.
             with stoppable(lambda: is_single_process and hooks.must_stop(), examples_at_once):
                 records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
@@ -271,14 +272,15 @@ class Run:
             score_checks.after_validation(journal.setup, progress, len(journal.metrics))
 
     def _is_unsaved(self) -> bool:
-        """Returns whether the runs have trained beyond their last confirmed checkpoint."""
+        """Returns whether the runs have trained beyond the last position that all processes saved."""
         return any(self.position > journal.confirmed for journal in self.journals)
 
     @contextlib.contextmanager
     def _saved_after_errors(self) -> Iterator[None]:
         """Waits for a save in progress however training ends, and saves after an error.
 
-        It also ends a single process's run whose reading was stopped with nothing new to record.
+        `ReadingStopped` is no error: a request to stop has interrupted the reading of a source. The run
+        then ends as after a signal, and is saved if it has unsaved steps.
         """
         try:
             yield
@@ -309,14 +311,15 @@ class Run:
     def _record(self, after: Sequence[Epoch]) -> None:
         """Adds an epoch to each run's journal, snapshot and file of metrics."""
         try:
-            self.saver.confirm_first()
+            self.saver.confirm_first()  # The first checkpoint must precede later metrics on disk.
         finally:
             # The journals get the epoch even if the previous save has failed, since
             # `_saved_after_errors` then tries to save this state in its place.
             for journal, epoch in zip(self.journals, after, strict=True):
                 journal.add(*epoch)
         for journal, (progress, metrics) in zip(self.journals, after, strict=True):
-            # The snapshot comes before the file, since the disk may be full.
+            # The snapshot comes before the file, since the disk may be full. If the run's end has
+            # completed a pending exchange, `resumable` is the state before that.
             snapshots.take(journal, progress.resumable)
             if metrics is not None and self.directory is not None:
                 self.directory.append_metrics(metrics)
@@ -379,7 +382,7 @@ class Run:
     def _collect_models(self, on_phase: OnPhase) -> None:
         """Forms the final mean replica of several processes, and saves it on every disk.
 
-        With `collect_models`, process 0 also gets the final and the best models. A run without
+        With `--collect-models`, process 0 also gets the final and the best models. A run without
         checkpoints saves nothing.
         """
         (journal,) = self.journals

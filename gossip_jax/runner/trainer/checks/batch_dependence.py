@@ -1,14 +1,11 @@
 """Finds scores that would come out wrong when the results of several batches are combined.
 
-Without `finish`, a score must be a mean over examples; with it, a sum. A metric that `is_in_batch` is
-exempt.
+A score must be a mean over examples, or a sum if the task has a `finish` function, which turns totals
+into scores. A metric is exempt if it is declared to depend on the batch.
 
 If two batches exchange half of their examples, the total of a mean stays the same. One of the two holds
 copies of a single example, since F1 or a root would differ too little between two random batches. Each
 example keeps its row and the compiled program, so only the last reductions round differently.
-
-The *sample* is one batch of random examples. `copied` lists the rows of the sample that each fill a
-batch of copies.
 """
 
 from collections.abc import Iterable
@@ -24,7 +21,7 @@ from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.scoring import Model
 
 _SAMPLED_BATCHES = 8  # spread over the set, which may be ordered by class
-_COPIED = range(4)  # the rows of the sample of which batches of copies are made
+_COPIED = range(4)  # the rows of a random batch that each fill a batch with their copies
 _NEGLIGIBLE = 1e-4  # relative; a smaller difference needs no estimate of the rounding
 _MARGIN = 2  # the factor by which a difference must exceed that estimate
 
@@ -37,7 +34,10 @@ def share_of(rank: int, num_processes: int) -> range:
 def dependent_scores(
     program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
 ) -> list[str]:
-    """Returns the names of the scores that depend on the grouping of several batches of examples."""
+    """Returns the names of the scores that depend on how the examples are grouped into batches.
+
+    It draws a sample of one batch, and fills a batch with copies of each of the sample's rows `copied`.
+    """
     sample, smaller_size = _sample(program, examples, seed)
     rows = np.arange(data.number_of(sample))
 
@@ -77,7 +77,10 @@ def dependent_scores(
 def means_among_sums(
     program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
 ) -> list[str]:
-    """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
+    """Returns the paths of the results for `finish` that do not grow with the copies of an example.
+
+    The arguments are those of `dependent_scores`.
+    """
     if _in_batch(program):  # It is unknown from which of the sums `finish` computes those metrics.
         return []
     sample, smaller_size = _sample(program, examples, seed)
@@ -90,6 +93,7 @@ def means_among_sums(
     full, part = np.split(program.scorer.of_each(model, full_batches + smaller_batches), 2)
     is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
     is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
+    # `totals_of` drops the last column, which counts the units, and shapes the rest like the score.
     paths_and_flags = jax.tree.leaves_with_path(
         scoring.totals_of(is_mean, _shapes_of_score(program, sample))
     )

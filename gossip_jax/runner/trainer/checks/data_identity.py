@@ -1,9 +1,8 @@
 """The part of a run's identity that concerns a user's data and frozen parameters.
 
 The identity is a digest for each named *part*, such as "training data". A *sketch* summarises data so
-that a difference in the last bits of floats can be told from an edit; an *outline* also allows for
-the rounding of another kind of device. A *reading* records what a worker has read from a source or a
-stream, with the sketch of a sample of it. The digest `INCOMPLETE` marks a part that cannot be compared.
+that a difference in the last bits of floats can be told from an edit. The digest `INCOMPLETE` marks a
+part that cannot be compared.
 """
 
 import functools
@@ -33,7 +32,7 @@ from gossip_jax.runner.trainer.tracing.lowering import INCOMPLETE
 FROZEN = "frozen parameters"
 
 IN_MEMORY = {f"{name} in memory": name for name in ("training data", "validation data", "test data")}
-"""Maps the part for a split's columns that lie in memory, beside a memory map, to the split's part."""
+"""A memory-mapped split's columns in memory are a separate part. This maps its name to the split's."""
 
 OF_THE_ORDER = (
     "seed",
@@ -54,9 +53,14 @@ OF_THE_ORDER = (
 
 
 class DataIdentity:
-    """Digests arrays whole, and a source or a stream by what is read from it.
+    """Digests arrays whole, and a source (`LazyExamples`) or a `Stream` by what is read from it.
 
-    The arguments are those of `Identity`, which holds this object as `data`.
+    Args:
+      config: the checked settings.
+      dataset: the data that they name.
+      frozen: returns the task's frozen parameters.
+      known: the digests that were made for other runs on this dataset. New ones are added.
+      batches: the run's batches, if they have been made.
 
     Attributes:
       has_version: whether `Dataset.about` has a version or a checksum, which stands for all that cannot
@@ -79,7 +83,7 @@ class DataIdentity:
         self._batches = batches
         self._order = tuple(config.select(OF_THE_ORDER).values())
         # A built-in task comes with a checksum of its data, and a user may give one too. It replaces
-        # the digests of the data. An `adapter.Checksum` was computed on loading, and does not count.
+        # the digests of the data. Otherwise loading adds an `adapter.Checksum`, which does not count.
         self._has_checksum = not isinstance(dataset.about.get("sha256"), adapter.Checksum)
         self.has_version = self._has_checksum or "version" in dataset.about
         self.needs_readings = isinstance(dataset.train, Stream | LazyExamples) and not self.has_version
@@ -139,8 +143,8 @@ class DataIdentity:
         if not isinstance(train, LazyExamples):
             return {}
         digest = self._as_read(_shapes_of(train))
-        # With a version, no reading would show that each pass draws new random numbers, so the digest
-        # says it.
+        # A source that `redraws` has new random numbers in each pass over the data. With a version, no
+        # examples are compared that would show this, so the digest says it.
         if train.redraws and self.has_version:
             digest += " in passes"
         return {"training data": digest}
@@ -152,7 +156,9 @@ class DataIdentity:
         return not sketches.are_close(self._sketch(name), self._compute_sketch(name))
 
     def has_read(self, worker: int, reading: Reading) -> bool | None:
-        """Returns whether a worker would read the same again, or None if two readings differ.
+        """Returns whether a worker would read the same again, or None if two new attempts differ.
+
+        `reading` records what the worker has read, with the sketch of a sample of it.
 
         Raises:
           ValueError: the source or the stream fails.
@@ -216,7 +222,7 @@ class DataIdentity:
         return sets
 
     def _part(self, name: str) -> str:
-        """Returns the exact digest of a part. If the part holds floats, it is a `Digest`."""
+        """Returns the exact digest of a part; for floats a `Digest`, which can also describe them."""
         digest = self._digest(name)
         if not self._has_floats(self._sets[name]):
             return digest
@@ -228,6 +234,7 @@ class DataIdentity:
         sketch = sketches.to_text(self._sketch(name))
         if isinstance(examples, LazyExamples):
             return Floats(sketch)
+        # An outline is a second summary, which allows for the rounding of another kind of device.
         outline = self._once(f"outline of {name}", lambda: outlines.of(examples))
         # As in `Floats.of`, the outline begins with a value that must be exactly equal, by default 0.
         held_out_settings = self._held_out if name == "validation data" else 0
@@ -292,7 +299,7 @@ class DataIdentity:
         return self.batches.is_repeatable if isinstance(train, Stream) else data.is_repeatable(train)
 
     def _classes(self) -> str:
-        """Digests the labels or groups that decide the shards, by their ranks and not their values."""
+        """Digests the examples' labels or groups that decide the shards, by rank and not by value."""
         task = self._config.task
         classify = task.groups if self._config.data.shards == "by_group" else task.labels
         ids = None if classify is None else classify(self._dataset.train)

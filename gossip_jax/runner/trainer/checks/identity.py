@@ -199,7 +199,7 @@ class Identity:
         return digest_program(trace)
 
     def _of_task(self, name: str, *arguments: PyTree) -> str:
-        """Digests one of the functions of the task's `Learner`, for these shapes."""
+        """Digests the task's "init", "gradient", "count" or "score", for these shapes."""
         return digest_program(lambda: self._traces(name, self.frozen(), *arguments))
 
     @property
@@ -210,7 +210,8 @@ class Identity:
     def _plain_model(self, batch_size: int) -> Parts:
         """Digests the model without `jax.jit` around loss and score, or as written if that fails.
 
-        With `strict_task`, the score is digested for the default `eval_batch_size`, not the task's.
+        With `strict_task`, which is off only in runs of earlier releases, the score is digested for the
+        default `eval_batch_size`, not the task's.
         """
         task = self._task
         unwrapped: dict[str, Any] = {}
@@ -287,7 +288,8 @@ class Identity:
         """Digests the optimizer as a step calls it: in its wrapper, and followed by `eval_params`."""
         config = self.config
         params, _ = self._initial_model
-        # This step has no protocol, so the wrapper cannot go around one.
+        # `usage` says how the optimizer is called, here with epochs of 1 step. This step has no
+        # protocol, so the wrapper cannot go around one.
         usage = optimizer_needs.find(config, 1, params, _VALUE)._replace(is_around=False)
 
         def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
@@ -298,14 +300,14 @@ class Identity:
             updates, state = wrapped.update(
                 grads, as_unknown(initial), params, round=silent_round(1, count)
             )
-            is_evaluated = usage.evaluated is not None
-            model = optimizer.eval_params(config, usage, params, state) if is_evaluated else None
+            has_eval_params = usage.evaluated is not None
+            model = optimizer.eval_params(config, usage, params, state) if has_eval_params else None
             return initial, updates, state, model
 
         return _joined(self._marks(), self._digest(step, params, params, _VALUE, _COUNT))
 
     def _marks(self) -> list[bool]:
-        """Returns which parameters the task marks as `stacked`, and then which as `outputs_first`."""
+        """Returns which parameters hold stacked layers, and then which have their output axis first."""
         task = self.config.task
         params, _ = self._initial_model
         return jax.tree.leaves([task.stacked(params), task.outputs_first(params)])
@@ -316,11 +318,13 @@ class Identity:
         transform = adapter.optimizer(self._task, rate, self.config.own_optimizer_args)
         extra = {"value": value} if isinstance(transform, optax.GradientTransformationExtraArgs) else {}
         state = transform.init(params)
+        # `as_unknown` turns the initial constants into tracers, so that the step is like a later one.
         return state, transform.update(grads, as_unknown(state), params, **extra)
 
     def _protocol(self, names: list[str]) -> str:
         """Digests a step of SGD with the protocol. `names` are the settings that hold a user's code."""
         config = self.config
+        # The protocol may take the learning rate and the run's key, for which it gets fixed stand-ins.
         is_constant = not callable(optimizer.learning_rate(config, 1.0, 1))
         options = optimizer.offered(config, 0.5 if is_constant else lambda step: 1 / (1 + step), None)
         if "key" in options:
@@ -342,6 +346,7 @@ class Identity:
         )
         user_object = user_objects.find(names[0], config[names[0]], config.data.task_dir, object)
         program = self._digest(step, params, params, round)
+        # A user's `Spec` also brings a function that counts the traffic.
         return _joined(program, self._traffic() if isinstance(user_object, Spec) else "")
 
     def _traffic(self) -> str:
@@ -356,8 +361,8 @@ class Identity:
 def _joined(*values: object) -> str:
     """Digests several values. The result is incomplete if a digest among them is.
 
-    If some are a `Digest`, which can be compared up to rounding, so is the result. The other values
-    must then still be exactly equal.
+    A `Digest` is a string that also describes floats, so that it can be compared up to rounding. If
+    some values are one, so is the result. The other values must then still be exactly equal.
     """
     digests = [value for value in values if isinstance(value, str)]
     if INCOMPLETE in digests:

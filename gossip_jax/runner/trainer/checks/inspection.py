@@ -1,7 +1,7 @@
 """Traces a user's task and the protocol before anything is written, for their errors and needs.
 
-*Own* code is a user's, and not built in. `streams` are the paths of the random keys in the model's
-state from which the loss draws; they are unrelated to a `Stream` of data.
+`streams` are streams of random numbers, as in Flax: the paths of the keys in the model's state from
+which the loss draws.
 """
 
 import contextlib
@@ -62,13 +62,13 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
         gradient = program.gradient(batch)
     (loss, (_, values)), _ = gradient.result
     sums = score_shapes(config, program, *evaluation_sets)
-    traced = _traced_loss(program, gradient)
+    traced_loss = _traced_loss(program, gradient)
     streams: frozenset[str] = frozenset()
     if worker_keys.paths_of_keys(model_state):
-        streams = traced.effects(()).streams
-    once_a_step = _once_a_step(config, program, traced, batch, streams)
+        streams = traced_loss.effects(()).streams
+    once_a_step = _once_a_step(config, program, traced_loss, batch, streams)
     # These leaves affect training, and would differ between workers whose parameters are equal.
-    shared = traced.drifting(streams) if _shares_state(config, program) else ()
+    shared = traced_loss.drifting(streams) if _shares_state(config, program) else ()
     if shared and config.communication.share_statistics is None:
         path = _paths(model_state)[shared[0]]
         raise ValueError(
@@ -79,8 +79,8 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
         )
     warnings: list[str] = []
     if is_loss_default_score(task):
-        scored_loss = traced
-        if isinstance(task.score, LossAsScore):
+        scored_loss = traced_loss
+        if isinstance(task.score, LossAsScore):  # An NNX model's loss is scored after `model.eval()`.
             scored_size = min(task.eval_batch_size, data.number_of(evaluation_sets[0]))
             scored = data.batch_shapes(evaluation_sets[0], scored_size)
             inputs = program.frozen, params, model_state, scored, keys.run_key(0)
@@ -164,6 +164,7 @@ def _once_a_step(
     if config.training.accumulate == 1 or not paths:
         return OnceAStep()
     dependencies = traced.dependencies()
+    # `downstream` adds the leaves that the given ones affect, and `upstream` those that affect them.
     depend_on_batch = dependencies.downstream(dependencies.reads_batch)
     read_by_training = dependencies.upstream(dependencies.of_training)
     conflicting = read_by_training & depend_on_batch
@@ -229,6 +230,8 @@ def per_worker_keys(program: Program, streams: frozenset[str]) -> frozenset[str]
 
 def _shares_state(config: Resolved, program: Program) -> bool:
     """Returns whether the state that training reads may be averaged wherever the gradients are."""
+    # `strict_task` is off only in runs of earlier releases. `averages_until` is the last step at which
+    # the gradients are averaged, or 0 if they never are.
     is_wanted = config.data.strict_task and config.communication.share_statistics is not False
     return is_wanted and program.step.averages_until > 0 and config.training.workers > 1
 
@@ -281,6 +284,7 @@ def check_options(config: Resolved, key: Array) -> None:
     if own_flags(config):
         return
     config.spec.build(**config.protocol_options)  # This checks the ranges of all options.
+    # The trace depends only on the options that are compile-time constants.
     variant = config.spec.name, repr(config.select(config.spec.compiled)), signature(round)
     if variant not in _passed:
         _trace_protocol(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
@@ -292,7 +296,8 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     what = own_flags(config)
     if config.spec.needs_schedule:
         rounds = [jax.jit(config.draw)(key, 1)]
-        # If a round may use no route, silent steps are compiled separately, so one is traced too.
+        # `num_routes` is the static range of how many routes a round may use. If that includes 0,
+        # silent steps are compiled separately, so one is traced too.
         if 0 in rounds[0].num_routes:
             rounds.append(rounds[0].replace(num_routes=range(1)))
     else:
@@ -311,7 +316,7 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     # A faulty count of traffic fails here, before training.
     stacked = jax.tree.map(lambda leaf: np.asarray(leaf)[None], rounds[0])
     config.spec.count(stacked, params, **config.protocol_options)
-    if config.exchanges_apart:
+    if config.exchanges_apart:  # Exchanges run outside the steps, as with --overlap.
         protocol = config.spec.build(**config.protocol_options)
         weights = config.communication.worker_weights
         is_weighted = weights == "examples" or (weights == "steps" and config.communication.balance)

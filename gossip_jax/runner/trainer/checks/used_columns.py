@@ -24,7 +24,7 @@ def require_scored(program: Program, examples: PyTree) -> None:
     """Raises ValueError, now or when they are read, unless JAX can hold the columns that are scored."""
     columns = _read_by_scoring(program, examples)
     if isinstance(examples, data.LazyExamples):
-        examples.require(columns)
+        examples.require(columns)  # A source checks them whenever it is read.
     else:
         indexed.require_32_bits(examples, columns, "the scored set", range(data.number_of(examples)))
 

@@ -1,7 +1,7 @@
 """`--balance`: sets the workers' shares by their speeds, and says why processes wait.
 
-A worker's *share* is the number of steps that it takes while the fastest worker takes the full share.
-The speeds come from *polls*, at which all processes exchange their timings (`Polls`).
+The speeds come from *polls*, at which all processes exchange their timings. A `Timing` holds a
+process's seconds and steps, in all and while it was busy, that is, not waiting for others.
 """
 
 from collections.abc import Sequence
@@ -53,7 +53,7 @@ class Balancer:
           shares: the shares so far; None if the run has none.
           step: the number of steps done, after which new shares apply.
           active: the IDs of the workers that train.
-          polls: holds the timings.
+          polls: holds the timings, and the `seconds` that have been measured so far.
 
         Returns:
           The new shares, or None if they do not change.
@@ -93,7 +93,7 @@ class Balancing(Wrapper):
         self._next_poll: float | None = None
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Takes steps up to `limit`, after adapting the shares if there has been a poll."""
         if self._next_poll != self._polls.next:  # each poll sets the step of the next one
             self._next_poll = self._polls.next
             active = self._feed.rounds.only.active
@@ -117,7 +117,7 @@ class Timed(Wrapper):
         self._polls = polls
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Takes steps up to `limit`, and reports them as work or as waiting."""
         if self._balancer.may_advise:
             communicates = block.communicates[carry.step - block.steps.start :]
             # The launch ends where the steps change between silent and communicating.
@@ -140,7 +140,7 @@ class Skipping(Wrapper):
     """Launches no step in which this process's workers neither train nor communicate."""
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Takes steps up to `limit`, or only counts them up to the next one that has work."""
         has_work = block.has_work(carry.step, limit)
         if has_work[0]:
             return self._inner.take(carry, block, limit)
@@ -153,10 +153,10 @@ def _shares_by_speed(
 ) -> np.ndarray:
     """Returns the shares of all W workers, given their `shares` so far and each process's timing.
 
-    A worker's ideal share is proportional to its speed. So that noise does not change the shares, they
-    stay as long as each active worker's lies in a band just below its ideal, and one has the full
-    share. Otherwise every active worker gets the middle of its band, or the full share if it is nearly
-    as fast as the fastest.
+    A worker's ideal share is proportional to its speed, and the full share means every step. So that
+    noise does not change the shares, they stay as long as each active worker's lies in a band just
+    below its ideal, and one has the full share. Otherwise every active worker gets the middle of its
+    band, or the full share if it is nearly as fast as the fastest.
     """
     if not timings:
         return shares
@@ -207,6 +207,7 @@ def why_waiting(setup: RunSpec, timings: Sequence[Timing]) -> str | None:
         return None
     causes = []
     if waiting_for_slowest > waiting / 3:
+        # The keys of `hosts` are the IDs of the processes.
         slowest = list(setup.engine.processes.hosts)[speeds.index(min(speeds))]
         ratio = max(speeds) / min(speeds)
         causes.append(

@@ -43,13 +43,14 @@ def after_decision(setup: RunSpec, progress: Progress) -> Progress:
     def cost(p: float) -> float:
         """Returns the mean bytes of a worker up to the next decision, with its measurement."""
         end = min(control.next_decision(step), engine.steps_after(setup.config.training.epochs))
-        tried_p = p if setup.config.varies("p") else None
+        tried_p = p if setup.config.varies("p") else None  # None if the rounds do not depend on p
         rounds = drawn_rounds.draw(setup, step + 1, int(end) - step, tried_p)
         if not engine.are_all_there:
             rounds = restrict_to(rounds, engine.workers)
         return float((count_traffic(setup, rounds).bytes_sent + measurement_bytes).mean())
 
-    # `progress.loss` is of the current epoch, or between two epochs of the one that has just ended.
+    # `progress.loss` is of the current epoch, or of the one that has just ended if no step has followed
+    # it, so that `offset` is 0. `progress.epoch` counts the complete epochs.
     epoch_start = engine.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
     control.decide(
         step,
@@ -57,6 +58,7 @@ def after_decision(setup: RunSpec, progress: Progress) -> Progress:
         epoch_loss=(sum(map(float, progress.loss.sums)), progress.loss.steps, epoch_start),
         bytes_sent=float(progress.traffic.bytes_sent.mean()),
         cost=cost,
+        # A barrier returns the values of all processes, and all follow the first one's decision.
         agreed=lambda values: engine.processes.barrier(f"the decision after step {step}", values)[0],
     )
     return progress

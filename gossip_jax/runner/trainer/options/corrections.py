@@ -1,7 +1,7 @@
 """Restores the zero sum of corrected gossip's corrections when the set of workers changes.
 
-Each worker adds a *correction* to its steps. *Centring* subtracts their mean, so that they sum to zero
-again. A *departure* is the loss or the isolation of a worker.
+A worker's *correction* is the control variate that it adds to its steps. A worker *departs* if it is
+lost, or isolated for being non-finite; `Progress.isolated` then maps it to the first step without it.
 """
 
 import math
@@ -36,7 +36,10 @@ def after_departure(setup: RunSpec, progress: Progress) -> Progress:
 
 
 def centred(setup: RunSpec, progress: Progress) -> Progress:
-    """Centres any corrections among the workers of the next step. All processes must call it."""
+    """Subtracts from any corrections their mean over the workers of the next step.
+
+    All processes must call it.
+    """
     engine = setup.engine
     shapes = nodes_of(engine.worker_state.opt_state, is_correction)
     if not shapes:
@@ -50,6 +53,7 @@ def centred(setup: RunSpec, progress: Progress) -> Progress:
     arguments = placement.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
     program = compiled_once(engine.program.cache, "centre", placement.map(centre), *arguments)
     centred_nodes = iter(placement.scatter(jax.block_until_ready(program(*arguments))))
+    # This sends as much as a mean replica whose parameters have the shapes of the corrections.
     mean_replica.count_bytes(setup, engine.worker_state._replace(params=shapes, model_state={}))
     state = jax.tree.map(
         lambda node: next(centred_nodes) if is_correction(node) else node,

@@ -19,7 +19,7 @@ from gossip_jax.runner.util.packing import digest
 def restored(setup: RunSpec, progress: Progress) -> Progress:
     """Gives all workers the first one's parameters, if they must be equal and are not.
 
-    All processes must call it.
+    It does nothing once a worker has been isolated for being non-finite. All processes must call it.
     """
     processes = setup.engine.processes
     is_all_reduce = setup.config.communication.protocol == "all_reduce"

@@ -1,10 +1,7 @@
 """Communicates outside the compiled steps: the protocol's exchanges, and the means of statistics.
 
-An exchange works on a snapshot of the parameters. The change that it computes is its *correction*, or
-*pull*, and is added to the parameters when it is due. Corrected gossip also *learns* from each pull: it
-updates its *drift*, the state with which it corrects every step.
-
-`exchange_state` says when an exchange starts and takes effect; see also `gj.overlap`.
+With `--overlap`, an exchange works on a copy of the parameters while the steps continue. The change
+that it computes, its *correction* or *pull*, is added to the parameters some steps later.
 """
 
 from collections.abc import Callable
@@ -44,11 +41,12 @@ class Replicas(NamedTuple):
     """The stacked values that both the steps and the exchanges need."""
 
     params: Params
-    drift: PyTree  # the protocol's state if it corrects every step, as corrected gossip does; else None
+    # The control variate that corrected gossip adds to every step, and updates from each exchange.
+    drift: PyTree  # None under other protocols
 
 
 class Exchanges:
-    """Holds the protocol's state from one pause to the next, and runs one exchange at a time.
+    """Holds the protocol's state while the loop trains, and runs one exchange at a time.
 
     Attributes:
       ran: the steps whose exchanges it has run.
@@ -63,12 +61,22 @@ class Exchanges:
         separate: SeparateState,
         shares: Shares | None,
     ):
-        """Compiles the exchange for the results of `split`, if that is new. `separate` is donated."""
+        """Compiles the exchange, unless the program has cached it.
+
+        Args:
+          setup: the run.
+          rounds: the rounds of the steps to come.
+          replicas: the first result of `split`.
+          separate: its second result, which is donated: the protocol's state, and with `--overlap` the
+            last correction.
+          shares: the workers' shares, which may weight their replicas; None without `--balance`.
+        """
         self._setup = setup
         self._program = setup.engine.program
         self._rounds = rounds
         self._delay = setup.config.communication.overlap
         placement = self._program.placement
+        # A device runs its programs in order, so overlapping exchanges prefer other devices.
         self._place = (
             layout.placement_for_exchanges(placement, setup.engine.processes)
             if self._delay
@@ -94,7 +102,7 @@ class Exchanges:
             self._program.exchanges["learn"] = learn.lower(*arguments).compile()
 
     def start(self, params: Params, step: int, shares: Shares | None) -> None:
-        """Exchanges a snapshot of the stacked parameters after a step, in the background."""
+        """Exchanges a copy of the stacked parameters after a step, in the background."""
         snapshot = jax.block_until_ready(self._copy_into(self._correction, params))
         thread = ThreadPoolExecutor(1)
         self._flight = thread.submit(xla.as_here(self._run), snapshot, step, shares, is_at_once=False)
@@ -110,7 +118,8 @@ class Exchanges:
         if replicas.drift is None:
             params = self._run(replicas.params, step, shares, is_at_once=True)
             return Replicas(self._program.placement.scatter(params), None)
-        # The drift learns from the pull itself, so the exchange returns that change, from a copy.
+        # The control variate is updated from the change itself, so the exchange returns that change. It
+        # gets a copy, since it donates its input.
         pull = self._run(self._program.jit(_copy)(replicas.params), step, shares, is_at_once=False)
         return self._pulled(replicas, pull, step, self._weights(shares, step))
 
@@ -122,7 +131,7 @@ class Exchanges:
     def _pulled(
         self, replicas: Replicas, pull: Params, step: int, weights: np.ndarray | None
     ) -> Replicas:
-        """Adds an exchange's correction to the parameters, and updates any drift with it."""
+        """Adds an exchange's correction to the parameters, and updates any control variate with it."""
         params, drift = replicas
         if drift is not None:
             drift = self._program.exchanges["learn"](*self._learning(drift, pull, step, weights))
@@ -131,7 +140,7 @@ class Exchanges:
     def _learning(
         self, drift: PyTree, pull: Params, step: int, weights: np.ndarray | None
     ) -> tuple[PyTree, ...]:
-        """Returns the placed arguments of `Step.learn`, which updates the drift from a pull."""
+        """Returns the placed arguments of `Step.learn`, which updates the control variate."""
         placement = self._program.placement
         weights = np.ones(placement.num_workers, np.float32) if weights is None else weights
         stacked = placement.scatter((drift, pull, weights / weights.mean()))
@@ -172,14 +181,15 @@ class Exchanges:
     def _shared(self, step: int, shares: Shares | None, is_at_once: bool) -> tuple[PyTree, ...]:
         """Returns the arguments of `Step.exchange` that are the same for all workers."""
         round = self._rounds.rounds_at(step)
-        # Only rounds that communicate are exchanged, so the program needs no branch for 0 routes.
+        # `num_routes` is the static range of how many routes a round may use. Only rounds that
+        # communicate are exchanged, so 0 is removed, and the program needs no branch for it.
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
         step_arguments = (round, self._weights(shares, step), np.bool_(is_at_once))
         return *self._place.share(step_arguments), self._key, self._place.share(self._settings(step))
 
     def _weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
-        """Returns the weight of each present worker at a step, or None if all count equally."""
+        """Returns the weight at a step of each worker that is not lost; None if all count equally."""
         weights = self._setup.weights(shares, step)
         return None if weights is None else weights[list(self._setup.engine.workers)]
 
@@ -205,6 +215,7 @@ class Exchanges:
         in_axes = (0, 0) + (None,) * len(shared)
 
         def attempt() -> jax.stages.Compiled:
+            # After a mismatch, `portable` computes the matrix products in a fixed order.
             exchange = program.step.portable(program.step.exchange)
             mapped = place.map(exchange, in_axes, (0, 1))
             compiled = mapped.lower(*stacked, *shared).compile(compiler_options=options)
@@ -218,7 +229,9 @@ class Exchanges:
 class Exchanging(Wrapper):
     """Runs the exchanges between or beside the steps, which are then all silent.
 
-    The carry lacks the protocol's state until `close`, except for `Replicas.drift`.
+    Until `close`, the carry's `opt_state` pairs the local optimizer's state with `Replicas.drift`.
+    With `--overlap`, its `exchange` is `Scheduled` after a step that communicates, `InFlight` from the
+    start of the next step, and None again once the correction has been added.
     """
 
     def __init__(
@@ -294,7 +307,7 @@ class Sharing(Wrapper):
         if not self._rounds.communicates_at(carry.step):
             return carry
         weights = np.ones(len(engine.workers), np.float32)
-        if engine.settings.exchanges_apart:  # only then can the workers have unequal weights
+        if engine.settings.exchanges_apart:  # Only exchanges outside the steps weight the workers.
             all_weights = self._group.only.participant_weights(carry.shares, carry.step)
             weights = all_weights[list(engine.workers)]
         stacked = program.from_steps(jax.block_until_ready(carry.state.model_state))
@@ -304,12 +317,12 @@ class Sharing(Wrapper):
 
 
 def split(program: Program, state: WorkerState) -> tuple[Replicas, SeparateState]:
-    """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds.
+    """Divides a run's whole state into what the steps need too, and what only `Exchanges` holds.
 
     `state.opt_state` is a pair of the local optimizer's state and the protocol's `SeparateState`.
     """
     separate = state.opt_state[1]
-    if program.step.correcting is None:
+    if program.step.correcting is None:  # The protocol has no control variate.
         return Replicas(state.params, None), separate
     return Replicas(state.params, separate.state), separate._replace(state=None)
 
@@ -324,7 +337,7 @@ def _joined(state: WorkerState, replicas: Replicas, separate: SeparateState) -> 
 def ended(setup: RunSpec, progress: Progress) -> Progress:
     """Completes a run's pending exchange, for when no step follows. All processes must call it.
 
-    The result holds `progress` intact as its `before_end`.
+    The result's `before_end` is the state before the exchange, from which a longer run would resume.
     """
     if progress.exchange is None:
         return progress
@@ -343,6 +356,7 @@ def ended(setup: RunSpec, progress: Progress) -> Progress:
     elif rounds.communicates_at(step):
         replicas = exchanges.run(replicas, step, progress.shares)
     seconds = progress.seconds + awake_clock.seconds() - began
+    # The cached mean replica and scores are dropped, since the parameters have changed.
     progress = progress._replace(mean=None, scores=None, seconds=seconds)
     return progress._replace(
         state=_joined(progress.state, replicas, separate),

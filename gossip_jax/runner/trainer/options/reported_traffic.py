@@ -11,7 +11,7 @@ from gossip_jax.schedules.traffic import Traffic
 def counts(setup: RunSpec, progress: Progress) -> np.ndarray | None:
     """Returns [W, 2]: each worker's exchanges and bytes, or None if the protocol does not count them.
 
-    All processes must call it.
+    A protocol counts them if a part of its state has a method `sent`. All processes must call it.
     """
     parts = measurements.reporting(progress.state.opt_state, "sent")
     if not parts:
@@ -33,6 +33,6 @@ def corrected(
     if counts_after is None:
         return after
     exchanges, sent = (counts_after - counts_before).T
-    # Each worker that takes part in an exchange counts it.
+    # Each worker that takes part in an exchange counts it: two in gossip, all in a synchronisation.
     parties = 2 if setup.config.spec.needs_schedule else len(setup.engine.workers)
     return after._replace(traffic=before.traffic + Traffic(float(exchanges.sum()) / parties, sent))

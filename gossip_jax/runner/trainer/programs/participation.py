@@ -22,11 +22,14 @@ from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs, Step
 from gossip_jax.runner.util import xla
 
 Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
-"""`send(steps, rows, trains)` puts a cohort's inputs on the devices. `trains` is bool [steps, rows]."""
+"""`send(steps, rows, trains)` puts a cohort's inputs on the devices.
+
+`trains` is bool [steps, rows], and says which worker trains at which step.
+"""
 
 
 def num_sampled(share: float, num_workers: int) -> int:
-    """Returns the number of participants: a `share` of the workers, rounded, and at least 1."""
+    """Returns the number of participants: the fraction `share` of the workers, rounded, at least 1."""
     return max(math.floor(share * num_workers + 0.5), 1)
 
 
@@ -34,7 +37,8 @@ def sampled(config: Resolved, present: Sequence[int], steps: np.ndarray) -> np.n
     """Returns bool [T, W]: who takes part in the period of each step. Steps are counted from 1.
 
     The sample is drawn among all W, so a worker that is lost or joins does not change it for the
-    others. Only if no sampled worker is present does another worker take part.
+    others. `present` lists the workers that are not lost. Only if none of them is sampled does another
+    one take part.
     """
     num_workers = config.training.workers
     period_of_step = np.maximum(steps - 1, 0) // config.sync_period
@@ -60,7 +64,7 @@ class Cohorts:
 
     @functools.cached_property
     def placement(self) -> gj.Placement:
-        """The placement of a cohort, which holds a `share` of each device's workers."""
+        """The placement of a cohort, which holds the fraction `share` of each device's workers."""
         workers_per_device = num_sampled(self.share, self.whole.workers_per_device)
         cohort_workers = workers_per_device * len(self.whole.devices)
         is_whole = cohort_workers == self.whole.num_workers
@@ -110,7 +114,10 @@ class Cohorts:
 
 
 class Sampling(Wrapper):
-    """Takes the steps of each cohort in turn. `send` puts the inputs of some rows on the devices."""
+    """Takes the steps of each cohort in turn, by the `inner` launcher of steps.
+
+    A block is a range of steps whose inputs are put on the devices together.
+    """
 
     def __init__(self, inner: Steps, cohorts: Cohorts, send: Send):
         super().__init__(inner)
@@ -124,7 +131,7 @@ class Sampling(Wrapper):
         if block.steps != self._steps:
             self._divided = list(divided(block, self._cohorts, self._send))
             self._steps = block.steps
-        whole = carry.state, carry.tally
+        whole = carry.state, carry.tally  # The tally holds each worker's sums of measurements.
         for rows, cohort_block in self._divided:
             state, tally = self._cohorts.take(whole, rows)
             after = self._inner.take(carry._replace(state=state, tally=tally), cohort_block, limit)
@@ -135,7 +142,7 @@ class Sampling(Wrapper):
 
 
 def divided(block: Block, cohorts: Cohorts, send: Send) -> Iterator[tuple[np.ndarray, Block]]:
-    """Yields the rows of each cohort, and its block."""
+    """Yields the rows of each cohort, and its block. `block.trains` is bool [steps, workers]."""
     for rows, takes_part in cohorts.divide(block.trains.max(axis=0)):
         trains = block.trains[:, rows] & takes_part
         yield rows, block._replace(trains=trains, inputs=send(block.steps, rows, trains))

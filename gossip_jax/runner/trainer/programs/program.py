@@ -1,8 +1,7 @@
 """The compiled functions of a run. Runs that differ only in traced settings or seed share them.
 
 The *traced* settings, such as the learning rate, are arguments of those functions. They are passed in
-the dictionary `traced`, which also holds the frozen parameters. The *code* of a function is a cache key
-for what it computes, as in `Trace.code`.
+the dictionary `traced`, which also holds the frozen parameters.
 """
 
 import dataclasses
@@ -83,10 +82,10 @@ class Programs:
 
         Raises ValueError if the devices do not suit the run.
         """
-        # `usage.code` stands for the user's optimizer. Runs on one dataset have the same one, so the
-        # key says only whether that code is known. It is not yet known for the first program, with
-        # which the task is inspected. If that program trained, a later run of this process with another
-        # optimizer could reuse its compiled steps.
+        # `usage.code` is the cache key of the user's optimizer. Runs on one dataset have the same
+        # optimizer, so `key` says only whether it has been traced. That is not yet so for the first
+        # program, with which the task is inspected. If that program trained, a later run of this
+        # process with another optimizer could reuse its compiled steps.
         compiled = config.compiled()
         usage_key = usage._replace(code=bool(usage.code))
         key = compiled, updates_per_epoch, usage_key, values, shared, once_a_step, holds_one_model
@@ -129,7 +128,7 @@ class Programs:
         return batches
 
     def drop(self, compiled: Resolved) -> None:
-        """Forgets the programs of a `Resolved.compiled`, and frozen parameters that only they use."""
+        """Forgets the programs of some compiled settings, and frozen parameters that only they use."""
         self._programs = {key: program for key, program in self._programs.items() if key[0] != compiled}
         in_use = {id(program.frozen) for program in self._programs.values()}
         self._frozen = {key: frozen for key, frozen in self._frozen.items() if id(frozen) in in_use}
@@ -166,9 +165,10 @@ class Program:
         """Builds the functions.
 
         Args:
-          compiled: the result of `Resolved.compiled`.
+          compiled: the settings that are compiled into the functions; all others have their defaults.
           updates_per_epoch: the length of an epoch, for the learning-rate schedule.
-          traces: the traces of the task's functions.
+          traces: the jaxprs of the task's functions. Unless they are `is_portable`, those functions
+            depend on the placement, and each program traces them again.
           placement: where the workers run.
           frozen: the task's frozen parameters, on every device. They are always passed as an argument:
             as constants, they would be copied into each compiled program.
@@ -176,7 +176,7 @@ class Program:
           values: the names of the auxiliary values that the loss returns.
           shared: the leaves of the model state that are averaged with the gradients.
           once_a_step: the leaves of the model state that micro-batches do not advance.
-          holds_one_model: whether the workers of a device share their parameters. See `one_model`.
+          holds_one_model: whether the workers of a device share their parameters, under All-reduce.
           is_reusable: whether later runs of this process may use what is compiled here.
         """
         self._config = compiled
@@ -220,6 +220,7 @@ class Program:
             Unique() if has_user_protocol else (repr(settings), updates_per_epoch, *step_options)
         )
         self._init = self.holders.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
+        # This projects each replica at random, for a controller's estimate of the consensus distance.
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
@@ -230,12 +231,16 @@ class Program:
         self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # set by `MemoryBudget`
 
     def trace(self, name: str, *arguments: PyTree) -> Trace:
-        """Returns the cached trace of a task's function for the shapes of these arguments."""
+        """Returns the cached trace of a task's function for the shapes of these arguments.
+
+        The trace's `result` holds the shapes that the function returns, and its `code` is a cache key
+        for what the function computes.
+        """
         return self.traces(name, self.frozen, *arguments)
 
     @functools.cached_property
     def initial_model(self) -> Trace:
-        """The trace of the task's `init`."""
+        """The trace of the task's `init`, which returns the parameters and the model state."""
         return self.trace("init", keys.run_key(0))
 
     def gradient(self, batch: PyTree) -> Trace:
@@ -249,7 +254,9 @@ class Program:
         if not self.step.needs_only_mean_gradient:
             return False
         loss = self.trace("loss", *self._arguments_of_loss(batch))
-        # A custom backward pass need not be linear: it may clip each worker's gradient.
+        # The device would differentiate the mean of its workers' losses. That fails if JAX has lowered
+        # a user's primitives, which loses their derivatives. And a custom backward pass need not be
+        # linear: it may clip each worker's gradient.
         names = {equation.primitive.name for equation, _ in equations(loss.jaxpr)}
         return not loss.is_lowered and "custom_vjp_call" not in names
 
@@ -265,8 +272,8 @@ class Program:
         gradient = self.gradient(batch)
         count_of_batch = self.trace("count", batch_shapes(batch, batch_size))
         count_of_micro_batch = self.trace("count", batch_shapes(batch, micro_batch_size))
-        codes = gradient.code, count_of_batch.code, count_of_micro_batch.code
-        return self._code, self.step.orders_products, *codes
+        trace_keys = gradient.code, count_of_batch.code, count_of_micro_batch.code
+        return self._code, self.step.orders_products, *trace_keys
 
     def matches_peers(
         self,
@@ -340,8 +347,8 @@ class Program:
         arguments = (constants, traced.get(FROZEN), key)
         mapped = self.holders.map(init, None)
         options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
-        code = ("model", trace.code, self.holders.num_workers)
-        program = compiled_once(self.cache, code, mapped, *arguments, options=options)
+        cache_key = ("model", trace.code, self.holders.num_workers)
+        program = compiled_once(self.cache, cache_key, mapped, *arguments, options=options)
         return program(*arguments)
 
     @functools.cached_property
@@ -420,13 +427,14 @@ class Program:
         return stacked(self.worker_state, self.holders.num_workers)._replace(model_state=model_state)
 
     def workload(self, batch: PyTree) -> "workload.Workload":
-        """Classifies a worker's step on batches like this one."""
+        """Classifies the size of a worker's step on batches like this one."""
         shapes = signature(batch)
         if shapes not in self._workloads:
             state = self.worker_state
             micro_batches = self._config.training.accumulate
             if self._config.exchanges_apart:
-                # Exchanges have their own program, so a step holds only the local optimizer's state.
+                # Exchanges have their own program, so a step holds only the local optimizer's state,
+                # which comes before the protocol's.
                 state = state._replace(opt_state=state.opt_state[0])
             # The trace returns the loss's results and the gradient. Only the former are wanted.
             forward, _ = self.gradient(batch).part((True, False))
@@ -435,7 +443,7 @@ class Program:
 
     @property
     def temporary_bytes(self) -> int:
-        """The temporary bytes in `MemoryBudget`'s last estimate, over all devices in one memory."""
+        """The last estimate of a step's temporary bytes, over all devices in one memory; 0 if none."""
         if self.memory is None:
             return 0
         device_memory, _ = self.memory

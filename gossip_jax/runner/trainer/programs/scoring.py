@@ -76,9 +76,10 @@ def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
 def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.ndarray:
     """Returns the sum of each `recorded` score over all units, followed by the number of units.
 
-    The results for several parts of a set can be added. Without `metrics`, the scores are sums already,
-    and their entries are concatenated. If the batches hold the scores of n replicas, the result has a
-    row for each. Without any batch, the result is a single 0.
+    The results for several parts of a set can be added. `metrics` is None for a task with a `finish`
+    function, which turns totals into scores such as F1. Its `score` returns sums already, and their
+    entries are concatenated. If the batches hold the scores of n replicas, the result has a row for
+    each. Without any batch, the result is a single 0.
     """
     total = np.zeros(1)
     for batch in batches:
@@ -115,7 +116,8 @@ def totals_of(sums: np.ndarray, like: PyTree) -> PyTree:
 class Scorer:
     """Scores on this process's devices, each of which takes one batch at a time.
 
-    A set of examples is either on the host, or the result of `place`.
+    A set of examples is arrays on the host, a source's `LazyExamples`, which are read when they are
+    needed, or the `Rows` that `place` has put on the devices.
 
     Attributes:
       metrics: the metrics that the task lists.
@@ -149,7 +151,7 @@ class Scorer:
         self._frozen = frozen
         self._learner = traces.learner(frozen)
         self._workers = local
-        self._devices = layout.of_devices(local)
+        self._devices = layout.of_devices(local)  # the placement with one worker on each device
         self._shares_params = shares_params
 
         def score(models: Model, batch: PyTree, frozen: PyTree) -> Scored:
@@ -159,6 +161,7 @@ class Scorer:
             rows = layout.first_row(rows)
             return _of_batches(traces, frozen, models, rows, 0, len(rows.leaves[0]), is_chosen[0])
 
+        # Each of these runs once on a device, with all its rows of the arguments whose axis is 0.
         self._score = layout.over_devices(local, score, (0, 0, None))
         self._score_chosen = layout.over_devices(local, score_chosen, (0, 0, 0, None))
         self._take_row = layout.over_devices(
@@ -182,6 +185,7 @@ class Scorer:
         launches = [[batch] * self._devices.num_workers for batch in range(num_batches)]
         if isinstance(examples, Rows) or self._can_loop(self._first_batch(examples)):
             sums = self._sums(models, examples, launches)
+            # If the workers of a device share one model, its row is repeated for each of them.
             return layout.for_each_worker(sums, self._workers.num_workers)
         # Without a loop in the program, each of a device's replicas gets separate launches.
         row_sums = [
@@ -241,7 +245,7 @@ class Scorer:
         return {metric.name: float(scores[metric.name]) for metric in recorded(self.metrics, scores)}
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
-        """Returns `sums_of` one model on a share of the batches, which the devices divide."""
+        """Returns `sums_of` one model on a slice of the batches, which the devices divide."""
         num_devices = self._devices.num_workers
         sizes = self._sizes(examples)
         batches = range(len(sizes))[share]
@@ -377,6 +381,7 @@ class Scorer:
         return scores.code, self._traces("count", self._frozen, batch).code
 
     def _place(self, stacked: PyTree) -> PyTree:
+        """Divides the rows among the devices. Without a mesh, there is only one device."""
         return stacked if self._devices.mesh is None else self._devices.scatter(stacked)
 
     def _broadcast(self, leaf: Array) -> ArrayLike:

@@ -28,7 +28,10 @@ _NO_WEIGHT = 1e-20
 
 
 def check(config: Resolved, turns: Turns | None) -> None:
-    """Raises ValueError unless all workers of a run synchronise periodically, at the steps `turns`."""
+    """Raises ValueError unless all workers of a run synchronise periodically.
+
+    `turns` says at which steps the protocol synchronises, and is None if it is not periodic.
+    """
     if turns is None or config.spec.needs_schedule:
         raise ValueError(
             f"train: {flag('share_statistics', True)} needs a protocol that synchronises all workers "
@@ -42,7 +45,7 @@ def check(config: Resolved, turns: Turns | None) -> None:
 
 
 def count_traffic(turns: Turns, rounds: gj.Round, model_state: PyTree) -> traffic.Traffic:
-    """Counts the bytes that one worker's model state adds to the protocol's exchanges."""
+    """Counts the bytes that one worker's model state adds, in the rounds at which `turns` is due."""
     return shared_state.count_traffic(rounds, np.asarray(turns.is_due(rounds)), _shared(model_state))
 
 
