@@ -159,7 +159,7 @@ def run(
     settings = _shared_settings(config, processes)
     overlaps = config.communication.overlap > 0
     # Workers may exchange in pairs under a protocol with a schedule, and under any that a user wrote.
-    has_pairs = config.spec.needs_schedule or user_objects.is_own(config["protocol"])
+    has_pairs = config.spec.needs_schedule or user_objects.names_user_code(config["protocol"])
     rescue = Rescue(save_snapshot, resume_hint)
     is_branch = bool(config["init_from"])
     directory_to_export = supervise(

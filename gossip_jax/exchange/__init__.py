@@ -282,13 +282,15 @@ def all_gather(tree: PyTree, axis_name: AxisName) -> PyTree:
     return structure.unflatten(jax.vmap(buckets.split)(gathered))
 
 
-def _message_buckets(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Buckets:
+def _message_buckets(
+    leaves: list[Array], workers: Axis, has_wire_dtype: bool = False
+) -> _buckets.Buckets:
     """Returns buckets whose `join` concatenates leaves into messages, and whose `split` undoes that.
 
-    Leaves of one dtype are joined if they cross devices in a wire dtype (`is_coded`), or over gloo.
+    Leaves of one dtype are joined if they cross devices in a wire dtype, or over gloo.
     Otherwise each leaf is a message, because XLA combines the collectives without a copy.
     """
-    if workers.num_devices == 1 or not (is_coded or uses_gloo()):
+    if workers.num_devices == 1 or not (has_wire_dtype or uses_gloo()):
         return _buckets.Buckets.vectors(leaves, [None] * len(leaves))  # None keeps a leaf separate
     # A larger leaf stays separate. `part_bytes` is about an eighth of the bytes of all leaves.
     max_bytes = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
@@ -323,7 +325,7 @@ def mean(
         return wire.round_to(device_mean, wire_dtype)
 
     leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
-    buckets = _message_buckets(leaves, workers, is_coded=wire_dtype is not None)
+    buckets = _message_buckets(leaves, workers, has_wire_dtype=wire_dtype is not None)
     means = [mean_on_device(message) for message in buckets.join(leaves)]
     # On a single device the all-reduce is left out if the mesh has other, automatic axes, because XLA
     # cannot compile it there.
@@ -356,7 +358,7 @@ def towards_mean(
         return leaf + move
 
     leaves, structure = jax.tree.flatten(tree)
-    buckets = _message_buckets(leaves, workers, is_coded=True)
+    buckets = _message_buckets(leaves, workers, has_wire_dtype=True)
     results = [moved(message) for message in buckets.join(leaves)]
     return structure.unflatten(buckets.split(results))
 

@@ -136,7 +136,7 @@ class Trainer:
         updates = self.updates(grads, takes)
         if self.protocol == "corrected_gossip":
             self.fade()
-        if config.spec.needs_schedule and not config.exchanges_apart:
+        if config.spec.needs_schedule and not config.has_separate_exchanges:
             pull = self.gossip(takes)  # with the parameters from before the step
             self.learn(pull)
             self.x = self.x + updates + pull + takes[:, None] * self.rate() * self.drift

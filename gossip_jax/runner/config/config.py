@@ -131,7 +131,7 @@ class Config:
         return bool(self.faults.drop_rate or self.faults.pace)
 
     @property
-    def exchanges_apart(self) -> bool:
+    def has_separate_exchanges(self) -> bool:
         """Whether exchanges run between or beside the steps, and not as part of them."""
         communication = self.communication
         return bool(

@@ -1,7 +1,7 @@
 """`resolve`: describes a user's code, fills in the defaults of the protocol and task, and validates.
 
 To *describe* a user's task or protocol is to import it, and to store its properties as data, in the
-setting `task_info` or `protocol_info`. `user_objects.is_own` says if a setting names a user's code.
+setting `task_info` or `protocol_info`.
 """
 
 import dataclasses
@@ -41,7 +41,7 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
     if config["task"] is not None and config["task_info"] is None:
         task_info = _describe(config, "task", _describe_task, may_use_jax)
         config = Resolved.unchecked(config, task_info=task_info)
-    if user_objects.is_own(config["protocol"]) and config["protocol_info"] is None:
+    if user_objects.names_user_code(config["protocol"]) and config["protocol_info"] is None:
         protocol_info = _describe(config, "protocol", Resolved.describe_protocol, may_use_jax)
         config = Resolved.unchecked(config, protocol_info=protocol_info)
     config = Resolved.unchecked(config, **_defaults(config))
@@ -107,7 +107,7 @@ def _defaults(config: Resolved) -> dict[str, Any]:
     if data.text_file is None:
         defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES
     has_user_code = data.task is not None or any(
-        user_objects.is_own(config[name]) for name in user_objects.SETTINGS
+        user_objects.names_user_code(config[name]) for name in user_objects.SETTINGS
     )
     has_relative_path = any(path and not path.is_absolute() for path in (data.text_file, data.data_dir))
     if has_user_code or has_relative_path or "task_dir" in task.reads:
@@ -123,7 +123,7 @@ def _implied(config: Resolved) -> dict[str, Any]:
     for name in user_objects.RATES:
         text = config[name]
         # A text with a single value, such as 1/32, becomes a number. It parses as one (step, value).
-        if isinstance(text, str) and not user_objects.is_own(text) and "," not in text:
+        if isinstance(text, str) and not user_objects.names_user_code(text) and "," not in text:
             _, value = parse(name, text, num_steps=None)[0]
             implied[name] = value
 

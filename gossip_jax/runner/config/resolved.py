@@ -133,7 +133,7 @@ class Resolved(Config):
     def spec(self) -> Spec:
         """The description of the protocol."""
         communication = self.communication
-        if not user_objects.is_own(communication.protocol):
+        if not user_objects.names_user_code(communication.protocol):
             return SPECS[communication.protocol]
         reference = ProtocolReference(
             communication.protocol, communication.protocol_args, self.data.task_dir
@@ -150,7 +150,7 @@ class Resolved(Config):
         given_options = self.given().keys() & vars(self.options).keys()
         options = self._select_with_stand_ins(reference.taken(given_options))
         compressor = options.get("compressor", "")
-        if user_objects.is_own(compressor):
+        if user_objects.names_user_code(compressor):
             given_sizes, default_sizes = self._compressor_sizes(options=())
             options["compressor"] = user_objects.compressor(
                 compressor, self.data.task_dir, given_sizes, default_sizes
@@ -187,7 +187,7 @@ class Resolved(Config):
     @property
     def has_own_peers(self) -> bool:
         """Whether a user's function draws the rounds."""
-        return user_objects.is_own(self["peers"]) and self.spec.needs_schedule
+        return user_objects.names_user_code(self["peers"]) and self.spec.needs_schedule
 
     @property
     def is_controlled(self) -> bool:
@@ -218,7 +218,7 @@ class Resolved(Config):
         That is the setting `period`, unless a user's protocol needs no schedule and states a period in
         its `turns`. To find that out, such a protocol is imported and built.
         """
-        if not user_objects.is_own(self["protocol"]) or self.spec.needs_schedule:
+        if not user_objects.names_user_code(self["protocol"]) or self.spec.needs_schedule:
             return self["period"]
         turns = self.spec.build(**self.protocol_options).turns
         if turns and turns.period:
@@ -229,7 +229,9 @@ class Resolved(Config):
     def has_own_graph(self) -> bool:
         """Whether the rounds follow a user's graph, so that `draw` runs the user's code."""
         return (
-            user_objects.is_own(self["graph"]) and self["peers"] == "graph" and self.spec.needs_schedule
+            user_objects.names_user_code(self["graph"])
+            and self["peers"] == "graph"
+            and self.spec.needs_schedule
         )
 
     @functools.cached_property
@@ -257,7 +259,7 @@ class Resolved(Config):
     @property
     def has_own_compressor(self) -> bool:
         """Whether the protocol has a user's compressor, so that `protocol_options` runs their code."""
-        return user_objects.is_own(self["compressor"]) and self.spec.has("compressor")
+        return user_objects.names_user_code(self["compressor"]) and self.spec.has("compressor")
 
     @property
     def sizes(self) -> tuple[dict[str, object], dict[str, object]]:
@@ -401,7 +403,7 @@ class Resolved(Config):
                 names.discard("routes")
         if not spec.needs_schedule:
             names |= {"peers", "graph", "routes"}
-        if not user_objects.is_own(self.communication.protocol):
+        if not user_objects.names_user_code(self.communication.protocol):
             names.add("protocol_args")
         if self.optimization.optimizer not in LAYERWISE:
             names.add("layerwise")
@@ -419,7 +421,7 @@ class Resolved(Config):
         names = {name for name, (other, values) in _IDLE_WITH.items() if self[other] in values}
         if self.data.task is not None:
             names.add("dataset")
-        if user_objects.is_own(self.options.compressor):
+        if user_objects.names_user_code(self.options.compressor):
             names |= {"chunk", "tile", "value_bits", "pack_indices"}
         if not self.task.uses_data_dir:
             names.add("data_dir")

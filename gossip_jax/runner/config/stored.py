@@ -72,7 +72,7 @@ def typed(key: str, value: Any) -> Any:
         return tuple(value)
     if key in BUILT_IN:
         choices = list(BUILT_IN[key])  # a list, since the value may be unhashable
-        if value not in choices and not user_objects.is_own(value):
+        if value not in choices and not user_objects.names_user_code(value):
             names = ", ".join(choice for choice in choices if choice is not None)
             raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
     if expected in (TaskInfo, ProtocolInfo):
@@ -116,7 +116,7 @@ def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
             arguments.append(f"{name}={text}")
         result["task_args"] = arguments
     for name in ("task", *user_objects.SETTINGS):
-        if user_objects.is_own(result.get(name)):
+        if user_objects.names_user_code(result.get(name)):
             result[name] = os.path.basename(result[name])
     return result
 
@@ -150,7 +150,7 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
     for name in ("dataset", "text_file", "task", *user_objects.SETTINGS):
         value = result[name]
         # The slashes in a schedule of p or α are fractions.
-        is_schedule = name in user_objects.RATES and not user_objects.is_own(value)
+        is_schedule = name in user_objects.RATES and not user_objects.names_user_code(value)
         if isinstance(value, str) and not is_schedule:
             result[name] = Path(value).name
     result["init_from"] = [Path(run).name for run in result["init_from"]]

@@ -47,7 +47,7 @@ class Given(str):
         return given
 
 
-def is_own(value: object) -> bool:
+def names_user_code(value: object) -> bool:
     """Returns whether the value of one of `SETTINGS` names a user's code."""
     return isinstance(value, str) and ":" in value
 

@@ -66,7 +66,7 @@ _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("seed", lambda value: 0 <= value < 2**32, "in [0, 2^32)"),
     ("target_distance", *_POSITIVE),
     ("byte_budget", *_POSITIVE),
-    ("controller", user_objects.is_own, "FILE.py:NAME"),
+    ("controller", user_objects.names_user_code, "FILE.py:NAME"),
     ("gain", lambda value: 0 <= value <= 1, "in [0, 1]"),
     ("drop_rate", *_BELOW_ONE),
     ("dirichlet_alpha", *_POSITIVE),
@@ -130,11 +130,11 @@ def check_ranges(config: Config) -> None:
         _require(config, name, allowed, config[name] is None or is_in_range(config[name]))
     for name, choices in BUILT_IN.items():
         listed = ", ".join(choice for choice in choices if choice is not None)
-        is_valid = config[name] in choices or user_objects.is_own(config[name])
+        is_valid = config[name] in choices or user_objects.names_user_code(config[name])
         _require(config, name, f"one of {listed}, or FILE.py:NAME", is_valid)
     for name, interval in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
         value = config[name]
-        if value is None or user_objects.is_own(value):
+        if value is None or user_objects.names_user_code(value):
             continue
         if isinstance(value, str):
             for _, scheduled_value in parse(name, value, num_steps=None):
@@ -166,7 +166,7 @@ def check_compatible(config: Resolved) -> None:
     allowed = f"a number for each of the {training.workers} workers"
     _require(config, "pace", allowed, len(config["pace"]) in (0, training.workers))
     if spec.rounds == "fixed graph":
-        may_be_fixed = config["peers"] == "graph" or user_objects.is_own(config["peers"])
+        may_be_fixed = config["peers"] == "graph" or user_objects.names_user_code(config["peers"])
         _require(config, "peers", f"graph with {spec.name}", may_be_fixed)
 
     if training.batch_size % training.workers:
@@ -210,7 +210,7 @@ def require_effect(config: Resolved) -> None:
         _require(config, "wire_bits", f"left out with {flag('delayed', True)}", not config["delayed"])
 
     protocol = config.communication.protocol
-    if user_objects.is_own(protocol):
+    if user_objects.names_user_code(protocol):
         ignored_options = set(without_effect) & vars(config.options).keys() & config.unused
         for name in sorted(ignored_options):
             allowed = f"left out with {protocol}, which has no argument {name}"
@@ -281,7 +281,7 @@ def _check_separate_exchanges(config: Resolved) -> None:
     workers = config.training.workers
     is_valid = len(shares) in (0, workers) and all(0 < share < 2**31 for share in shares)
     _require(config, "shares", f"a positive number for each of the {workers} workers", is_valid)
-    if not config.exchanges_apart:
+    if not config.has_separate_exchanges:
         return
 
     # The flag that the messages name as the cause of the restrictions.

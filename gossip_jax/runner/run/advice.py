@@ -263,7 +263,8 @@ def _wire_bits_save_little(setup: RunSpec) -> str | None:
     return (
         f"{flag('wire_bits', bits)} sends {sent_bytes / uncoded_bytes:.0%} of a replica's "
         f"bytes instead of about {ideal_bytes / uncoded_bytes:.0%}, since its leaves are small: "
-        f"it codes blocks of {_lattice.BLOCK:,} entries, and sends smaller leaves as they are{remedy}"
+        f"it pads each leaf to whole blocks of {_lattice.BLOCK:,} entries, and sends smaller leaves as "
+        f"they are{remedy}"
     )
 
 

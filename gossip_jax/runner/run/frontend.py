@@ -461,4 +461,5 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
         )
     if record.diverged:
         log.info("training diverged: a replica holds NaN or infinity, so the scores mean nothing")
-    log.info(f"{result.updates} steps, {format_rate(result.updates_per_second)} a second; see {out}")
+    steps = "1 step" if result.updates == 1 else f"{result.updates} steps"
+    log.info(f"{steps}, {format_rate(result.updates_per_second)} a second; see {out}")

@@ -57,7 +57,7 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
         identity = Identity(config, dataset, lambda: program.local_frozen)
         examples = dataset.test if split == "test" else _validation_set(model, dataset, identity)
         score = _scorer(config, program, examples)
-        if identity.is_own:  # The task is a user's.
+        if identity.is_user_task:
             _require_same_eval_params(model, dataset, identity)
         by_worker = _of_replicas(model, config, program, examples, score)
         named_scores = _named(by_worker, config.training.workers)
@@ -131,7 +131,7 @@ def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: I
         return
     training_config = Resolved.unchecked(model.with_present_task())
     # A user's protocol or compressor is left out, so that it need not be imported.
-    if user_objects.is_own(training_config["protocol"]) or training_config.has_own_compressor:
+    if user_objects.names_user_code(training_config["protocol"]) or training_config.has_own_compressor:
         training_config = Resolved.unchecked(
             training_config, protocol="no_communication", protocol_info=None
         )

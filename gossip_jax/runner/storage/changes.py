@@ -122,7 +122,7 @@ def described(identity: Identity) -> dict[str, Any]:
     parts = identity.parts(batch_size)
     digests = {name: str(digest) for name, digest in parts.items()}
     entry: dict[str, Any] = {"batch_size": batch_size, "parts": digests}
-    if identity.is_own:  # the task is a user's, and not built in
+    if identity.is_user_task:
         # This is a digest of `Dataset.about`, or None if that holds a checksum of the data.
         entry["about"] = identity.data.description
     floats_by_part: dict[str, Floats] = {}
@@ -130,7 +130,7 @@ def described(identity: Identity) -> dict[str, Any]:
         floats = floats_of(digest)
         if floats is not None:
             floats_by_part[name] = floats
-    if identity.is_own or floats_by_part:
+    if identity.is_user_task or floats_by_part:
         # Sketches and outlines are inexact summaries of floats, which tell rounding from an edit.
         entry["device"] = provenance.device()
         entry["sketches"] = {name: floats.sketch for name, floats in floats_by_part.items()}
@@ -143,7 +143,7 @@ def described(identity: Identity) -> dict[str, Any]:
 def warning(identity: Identity) -> str | None:
     """Returns a warning if a new run has parts that a resumption could not compare, or else None."""
     # A version that the user has named for the dataset stands for all that cannot be compared.
-    if identity.data.has_version and identity.is_own:
+    if identity.data.has_version and identity.is_user_task:
         return None
     parts = identity.parts(identity.config.training.micro_batch)
     # Comparing the parts with themselves leaves only those that cannot be compared.
@@ -244,7 +244,7 @@ def has_same_training_data(starts: Sequence[Start], present: Identity, worker: i
         stored_data = earlier.with_checksum(last.get("data", {}), present.about)
         checksums = provenance.identities_by_worker(stored_data, 1).values()
         return provenance.identity(present.about) in checksums
-    if not present.is_own or stored["about"] != present.data.description:
+    if not present.is_user_task or stored["about"] != present.data.description:
         return False
     parts = {name: part for name, part in present.data.parts().items() if name.startswith("training")}
     if "training data" not in parts and "training data" in stored["parts"]:  # The data is now a stream.
@@ -324,14 +324,14 @@ def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, present: Ide
             doubt = rounding.doubt(stored_floats, present_floats)
             if rounding.explains(stored_floats, present_floats):
                 old_digest = digest  # The part counts as equal.
-            elif present.is_own and present.data.varies(name):
+            elif present.is_user_task and present.data.varies(name):
                 old_digest = INCOMPLETE  # The part is random, so it counts as unknown.
             elif doubt:
                 doubts.append((name, doubt))
                 continue
         before[name] = old_digest
         after[name] = digest
-    changes = differences(start, before, after, present.is_own and present.data.has_version)
+    changes = differences(start, before, after, present.is_user_task and present.data.has_version)
     return Changes.of_all([changes, Changes(unknown=tuple(doubts))])
 
 
@@ -356,7 +356,7 @@ def _replay(name: str, starts: Sequence[Start], present: Identity, workers: Set[
     except ValueError as error:
         return Changes(unknown=((name, str(error)),))
     # A part that does not behave the same twice is unknown, unless the data's version stands for it.
-    if is_same is None and not (present.is_own and present.data.has_version):
+    if is_same is None and not (present.is_user_task and present.data.has_version):
         reason = _IS_RANDOM if name.endswith("data") else f"its answers vary ({_NAME_A_VERSION})"
         return Changes(unknown=((name, reason),))
     if is_same is False:
@@ -442,7 +442,7 @@ def answers(starts: Sequence[Start], present: Identity) -> list[list[float]]:
 
     The list is empty if the run has no such controller, or no decisions. Raises ValueError.
     """
-    if not user_objects.is_own(present.config["controller"]):
+    if not user_objects.names_user_code(present.config["controller"]):
         return []
     decisions = starts[-1].get("decisions")
     if not decisions:

@@ -592,5 +592,7 @@ def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
 
     The leaf must keep its shape: with another one, XLA may add the workers in another order.
     """
+    if all(np.array_equal(row, stacked[0]) for row in stacked[1:]):  # a mean would round equal values
+        return np.array(stacked[0])
     with jax.enable_x64(stacked.dtype.itemsize >= 8):
         return np.array(mean_replica(stacked, weights))

@@ -27,7 +27,7 @@ from gossip_jax.runner.config import (
     resolve,
     typed,
 )
-from gossip_jax.runner.config.user_objects import Given, is_own
+from gossip_jax.runner.config.user_objects import Given, names_user_code
 from gossip_jax.runner.config.user_protocol import ANY_ARGUMENT, ProtocolReference
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.config.values import ARGUMENTS
@@ -384,7 +384,7 @@ def with_warnings(rows: Sequence[Row], shared: Settings, given: Mapping[str, Set
     row_settings = {row.label: {**given[row.origin], **dict(row.expanded)} for row in rows}
     ignored = {row.label: _ignored_settings(row, {**shared, **row_settings[row.label]}) for row in rows}
     ignored_by_all = set(shared).intersection(*ignored.values()).difference(*row_settings.values())
-    if any(is_own(row.config["protocol"]) for row in rows):
+    if any(names_user_code(row.config["protocol"]) for row in rows):
         ignored_by_all -= _PROTOCOL_SETTINGS
     common_warnings: list[str] = []
     if ignored_by_all:
@@ -553,7 +553,7 @@ def _protocol_args(
     Returns:
       A dict with the key "protocol_args", or an empty dict if the row's arguments stay as they are.
     """
-    if "protocol_args" not in shared or not is_own(protocol):
+    if "protocol_args" not in shared or not names_user_code(protocol):
         return {}
     info = place.get("protocol_info")
     names = (
@@ -603,7 +603,7 @@ def _warnings(
 ) -> Iterator[str]:
     """Yields the warnings about one row, whose `ignored` settings have no effect."""
     names = ignored & row_settings.keys()
-    if is_own(config["protocol"]):
+    if names_user_code(config["protocol"]):
         names |= ignored & _PROTOCOL_SETTINGS
         shared_args = (f"protocol_args.{name}" for name in _arguments_of(shared, "protocol_args"))
         # A shared argument that the factory does not accept has not reached the row's settings.

@@ -283,7 +283,9 @@ class Row:
     def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
         parts = [config.spec.name, f"W{config.training.workers}"]
-        if user_objects.is_own(config.communication.protocol):  # Another file may use the same name.
+        if user_objects.names_user_code(
+            config.communication.protocol
+        ):  # Another file may use the same name.
             parts.append(digest(config.communication.protocol))
         if config.spec.needs_schedule:
             parts.append(f"p{_value_in_name('p', config['p'])}")

@@ -18,7 +18,7 @@ from typing import Any
 import tomli_w
 
 from gossip_jax.runner.config import DEFAULTS, KINDS, typed
-from gossip_jax.runner.config.user_objects import is_from_python, is_own
+from gossip_jax.runner.config.user_objects import is_from_python, names_user_code
 from gossip_jax.runner.config.validation import LIMITS
 from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.sweep import rows
@@ -398,7 +398,10 @@ class TableFile:
         if import_tasks and self._is_copy and _has_objects(settings):
             raise ValueError("it has objects from Python, so only that program can run it")
         place: dict[str, Any] = {"task_dir": self.directory}
-        is_user_code = {"task": "task" in settings, "protocol": is_own(settings.get("protocol"))}
+        is_user_code = {
+            "task": "task" in settings,
+            "protocol": names_user_code(settings.get("protocol")),
+        }
         for name, needs_info in is_user_code.items():
             infos = self._infos[f"{name}s"]
             if label in infos:

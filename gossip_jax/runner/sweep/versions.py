@@ -214,7 +214,9 @@ class Matcher:
         is_published = registry.is_published(
             config.data.task, config.data.dataset, config.data.text_file
         )
-        has_user_code = any(user_objects.is_own(config[name]) for name in user_objects.SETTINGS)
+        has_user_code = any(
+            user_objects.names_user_code(config[name]) for name in user_objects.SETTINGS
+        )
         if is_published and not has_user_code and not taken_versions:
             return ""
         parts = None

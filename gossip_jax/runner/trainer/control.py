@@ -329,7 +329,7 @@ class Control:
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
         """Returns the schedule of "p" or "alpha", as a function of an array of counts of steps done."""
         text = self._config[name]
-        if user_objects.is_own(text):  # it names a user's function
+        if user_objects.names_user_code(text):  # it names a user's function
             function = user_objects.function(name, text, self._config.data.task_dir)
             return jax.jit(jax.vmap(retracing.anew()(function)))
         return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))

@@ -46,7 +46,7 @@ class SharedSettings(NamedTuple):
     is_controlled: bool  # whether a controller sets p or α
     control_every: int
     skips_steps: bool  # whether --drop-rate or --pace makes healthy workers skip steps
-    exchanges_apart: bool  # whether exchanges run in a program of their own, outside the steps
+    has_separate_exchanges: bool  # whether exchanges run in a program of their own, outside the steps
     overlap: int
     balance: bool
     participation: float
@@ -76,7 +76,7 @@ class SharedSettings(NamedTuple):
             is_controlled=config.is_controlled,
             control_every=communication.control_every,
             skips_steps=config.skips_steps,
-            exchanges_apart=config.exchanges_apart,
+            has_separate_exchanges=config.has_separate_exchanges,
             overlap=communication.overlap,
             balance=communication.balance,
             participation=communication.participation,

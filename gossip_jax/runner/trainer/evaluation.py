@@ -332,6 +332,6 @@ def finished(setup: RunSpec, sums: np.ndarray) -> dict[str, float]:
     also recorded with its sums.
     """
     scores = setup.engine.program.scorer.finished(sums, setup.engine.sums)
-    if setup.identity.is_own and setup.config.task.import_task().finish:
+    if setup.identity.is_user_task and setup.config.task.import_task().finish:
         setup.log.finish_samples.add(sums, scores)
     return scores

@@ -160,7 +160,7 @@ class Feed:
         Only the source or stream of a user's task has digests.
         """
         members = self._group.members
-        if self._ahead is None or not any(setup.identity.is_own for setup in members):
+        if self._ahead is None or not any(setup.identity.is_user_task for setup in members):
             return [{} for _ in members]
         self._advance_reader(carry.step, carry.shares)  # brings the digests up to this step
         engine = self._engine

@@ -382,7 +382,7 @@ class Loop:
         rounds = feed.rounds
         state = carry.state
         separate_exchanges = None
-        if settings.exchanges_apart:  # exchanges run in a program of their own
+        if settings.has_separate_exchanges:  # exchanges run in a program of their own
             replicas, protocol_state = program.from_steps(exchanges.split(program, state))
             separate_exchanges = exchanges.Exchanges(
                 self._group.only, rounds.only, replicas, protocol_state, carry.shares

@@ -70,7 +70,7 @@ def _require_agreement(first: RunSpec, others: Sequence[RunSpec]) -> None:
         differing = [name for name, trait in _shared_traits(other).items() if trait != expected[name]]
         if differing:
             raise ValueError(f"runs 0 and {index} of a group differ in their {', '.join(differing)}")
-    if first.engine.settings.exchanges_apart or first.engine.processes.size > 1:
+    if first.engine.settings.has_separate_exchanges or first.engine.processes.size > 1:
         raise ValueError("a run with several processes or with separate exchanges must train alone")
 
 
@@ -100,7 +100,7 @@ def kind_of(setup: RunSpec) -> Hashable | None:
     config = setup.config
     # Exchanges outside the steps, as with --overlap, need separate launches for each run. And these
     # policies for NaN may change the graph of one run alone.
-    if config.exchanges_apart or config.faults.on_nan in ("isolate", "restart"):
+    if config.has_separate_exchanges or config.faults.on_nan in ("isolate", "restart"):
         return None
     return tuple(_shared_traits(setup).values())
 

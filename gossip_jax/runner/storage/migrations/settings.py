@@ -116,12 +116,12 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         settings["wire_dtype"] = None  # it had no effect before 0.11.0
     if "shuffle_intervals" not in stored:
         settings |= _implied_before_0_9_0(settings)
-    if user_objects.is_own(stored["protocol"]) and settings["protocol_info"] is None:
+    if user_objects.names_user_code(stored["protocol"]) and settings["protocol_info"] is None:
         raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
     spec = SPECS.get(stored["protocol"])
     options = spec.options if spec else ()
     for option in options:
-        if option.name in user_objects.SIZES and user_objects.is_own(settings["compressor"]):
+        if option.name in user_objects.SIZES and user_objects.names_user_code(settings["compressor"]):
             continue  # an unset size is left to the user's factory
         if option.name == "gain":  # the trainer derives it for each step
             continue

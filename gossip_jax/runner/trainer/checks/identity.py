@@ -70,7 +70,7 @@ class Identity:
 
     Attributes:
       data: the identity of the data and the frozen parameters.
-      is_own: whether the task is a user's, and not built in.
+      is_user_task: whether the task is a user's, and not built in.
     """
 
     def __init__(
@@ -86,16 +86,16 @@ class Identity:
         self.frozen = functools.cache(frozen)
         self._dataset = dataset
         self._known = {} if known is None else known
-        self.is_own = not registry.is_built_in(config.data.task)
+        self.is_user_task = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
-        has_own_protocol = user_objects.is_own(config.communication.protocol)
-        if self.is_own or has_own_protocol or config.has_own_compressor:
+        has_own_protocol = user_objects.names_user_code(config.communication.protocol)
+        if self.is_user_task or has_own_protocol or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)
 
     def parts(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
         """Returns all parts, with the loss on batches of that size. `stored` is as in `of_model`."""
         revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}
-        if not self.is_own:
+        if not self.is_user_task:
             return revision | self.of_communication()
         return (
             revision
@@ -123,7 +123,7 @@ class Identity:
         config = self.config
         parts: Parts = {}
         names: list[str] = []
-        if user_objects.is_own(config.communication.protocol):
+        if user_objects.names_user_code(config.communication.protocol):
             names.append("protocol")
         if config.has_own_compressor:
             names.append("compressor")
@@ -136,7 +136,7 @@ class Identity:
             )
             parts["graph"] = f"{hash(graph):08x}"
         for name in ("peers", "controller", *user_objects.RATES):
-            if user_objects.is_own(config[name]) and name not in config.unused:
+            if user_objects.names_user_code(config[name]) and name not in config.unused:
                 parts[_NAMES.get(name, name)] = self._function(name)
         return parts
 
@@ -156,7 +156,7 @@ class Identity:
     @property
     def scored_within(self) -> int | None:
         """The size of a scored batch if a metric of a user's task depends on the batch, else None."""
-        is_in_batch = self.is_own and any(metric.is_in_batch for metric in self._task.metrics)
+        is_in_batch = self.is_user_task and any(metric.is_in_batch for metric in self._task.metrics)
         return int(self._task.eval_batch_size) if is_in_batch else None
 
     @property

@@ -269,7 +269,7 @@ def _check_loss_as_score(config: Resolved, effects: Effects) -> list[str]:
 
 def own_flags(config: Resolved) -> str:
     """Returns the flags that put a user's code into the protocol; empty if there are none."""
-    names = [name for name in ("protocol", "compressor") if user_objects.is_own(config[name])]
+    names = [name for name in ("protocol", "compressor") if user_objects.names_user_code(config[name])]
     return " ".join(flag(name, config[name]) for name in names)
 
 
@@ -316,7 +316,7 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     # A faulty count of traffic fails here, before training.
     stacked = jax.tree.map(lambda leaf: np.asarray(leaf)[None], rounds[0])
     config.spec.count(stacked, params, **config.protocol_options)
-    if config.exchanges_apart:  # Exchanges run outside the steps, as with --overlap.
+    if config.has_separate_exchanges:  # Exchanges run outside the steps, as with --overlap.
         protocol = config.spec.build(**config.protocol_options)
         weights = config.communication.worker_weights
         is_weighted = weights == "examples" or (weights == "steps" and config.communication.balance)

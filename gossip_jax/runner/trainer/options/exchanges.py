@@ -307,7 +307,9 @@ class Sharing(Wrapper):
         if not self._rounds.communicates_at(carry.step):
             return carry
         weights = np.ones(len(engine.workers), np.float32)
-        if engine.settings.exchanges_apart:  # Only exchanges outside the steps weight the workers.
+        if (
+            engine.settings.has_separate_exchanges
+        ):  # Only exchanges outside the steps weight the workers.
             all_weights = self._group.only.participant_weights(carry.shares, carry.step)
             weights = all_weights[list(engine.workers)]
         stacked = program.from_steps(jax.block_until_ready(carry.state.model_state))

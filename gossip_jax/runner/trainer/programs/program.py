@@ -212,7 +212,7 @@ class Program:
         # no complete trace, so its programs are never reused. The key leaves out the task object,
         # which would keep its data alive.
         has_user_protocol = (
-            user_objects.is_own(compiled.communication.protocol) or compiled.has_own_compressor
+            user_objects.names_user_code(compiled.communication.protocol) or compiled.has_own_compressor
         )
         settings = compiled.select(name for name in FIELDS if name != "task_object")
         step_options = usage, values, shared, once_a_step, holds_one_model
@@ -432,7 +432,7 @@ class Program:
         if shapes not in self._workloads:
             state = self.worker_state
             micro_batches = self._config.training.accumulate
-            if self._config.exchanges_apart:
+            if self._config.has_separate_exchanges:
                 # Exchanges have their own program, so a step holds only the local optimizer's state,
                 # which comes before the protocol's.
                 state = state._replace(opt_state=state.opt_state[0])

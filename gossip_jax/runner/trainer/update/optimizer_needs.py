@@ -244,7 +244,7 @@ def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, p
     has_eval_params = usage.evaluated is not None
     if has_wrapper or has_eval_params:
         options = [flag(name) for name in ("asynchronous", "overlap", "balance") if config[name]]
-        if config.exchanges_apart:
+        if config.has_separate_exchanges:
             options.append(f"{flag('participation')} or {flag('worker_weights', 'examples')}")
         if options:
             raise ValueError(

@@ -259,7 +259,7 @@ class Step:
         The value is the possible numbers of routes in the variant's rounds, or None if it is silent.
         """
         counts = rounds.num_routes
-        if self.config.exchanges_apart:  # The exchanges have a program of their own.
+        if self.config.has_separate_exchanges:  # The exchanges have a program of their own.
             return {"silent": None}
         if self.turns is not None:  # The step's number decides, whatever routes its round has.
             return {"silent": None, "exchange": counts}
@@ -290,7 +290,7 @@ class Step:
             model_of = functools.partial(optimizer.eval_params, self.config, self.usage)
             jax.eval_shape(model_of, params, state)  # A faulty `eval_params` fails before training.
             state = Trained(jax.tree.map(jnp.copy, params), state)
-        if self.config.exchanges_apart:
+        if self.config.has_separate_exchanges:
             correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
             # The state is that of a chain: the local optimizer's, and then the protocol's.
             state = state[0], SeparateState(state=state[1], correction=correction)
@@ -543,7 +543,7 @@ class Step:
             inputs.update(value_fn=value_fn, obj_fn=value_fn, grad_fn=grad_fn)
 
         def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
-            if self.config.exchanges_apart:
+            if self.config.has_separate_exchanges:
                 return optax.chain(local, _between_exchanges(protocol))
             if is_silent and protocol.turns is not None:  # `idle` has the same state, and no exchange.
                 return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
