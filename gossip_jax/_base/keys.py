@@ -1,4 +1,4 @@
-"""Random keys. Every key of a run is derived here from (seed, purpose, step, worker)."""
+"""Random keys. A run derives its streams of keys here, from (seed, purpose, step, worker)."""
 
 import enum
 import operator

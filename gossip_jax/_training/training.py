@@ -129,7 +129,9 @@ def train_epoch(
     as far as `Round.num_routes` allows these. A silent step thus costs as much as without a protocol,
     plus a look at the next round on GPUs. If a worker's state is at most 4 MiB, all steps share one
     program, which halves the compile time. The programs stay separate if the workers are mapped across
-    devices and there is a `wrap`, which may skip silent steps. An epoch has no reverse-mode derivative.
+    devices and there is a `wrap`, which may skip silent steps. Under `lockstep`, at any size, there is
+    one program for the steps at which all runs are silent, and one for all others. An epoch has no
+    reverse-mode derivative.
 
     On CPU, do not use it for a model with convolutions. Inside a loop, XLA computes their gradients
     with naive code that is over ten times slower. Call a mapped `train_update` for each step instead.
@@ -201,8 +203,10 @@ def train_epoch(
         order = jax.random.permutation(shuffle_key, num_examples)
         batches = order[: num_updates * batch_size].reshape(num_updates, batch_size)
         is_small = sum(leaf.nbytes for leaf in jax.tree.leaves(state)) <= _SMALL_STATE_BYTES
+        # A device may skip only a step whose program has no collective, since the others would wait.
         may_skip_steps = crosses_devices and wrap is not None
-        variants, variant_of = _step_variants(rounds, lockstep, is_small and not may_skip_steps)
+        shares_program = is_small and not may_skip_steps
+        variants, variant_of = _step_variants(rounds, lockstep, shares_program)
 
         # The carry of the loops below is (index of the step, state, sum of the losses).
         def step(carry: Any, num_routes: range) -> Any:
@@ -239,7 +243,9 @@ def train_epoch(
     return epoch
 
 
-def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple[list[range], Array]:
+def _step_variants(
+    rounds: Round, lockstep: str | None, shares_program: bool
+) -> tuple[list[range], Array]:
     """Chooses the variants of the step that are compiled separately.
 
     Separate variants make silent steps free, and fuse an exchange over a single route with the update.
@@ -247,7 +253,7 @@ def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple
     Args:
       rounds: the stacked rounds of T steps.
       lockstep: the name of a `jax.vmap` axis over runs that advance together, or None.
-      is_small: whether the state is small enough for all steps to share one variant.
+      shares_program: whether all steps are to share one variant.
 
     Returns:
       The `Round.num_routes` of each variant, and the index of each round's variant, int32 [T].
@@ -260,7 +266,7 @@ def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple
     if lockstep is not None and may_be_silent and max(possible_counts) > 0:
         any_run_communicates = lax.pmax((route_counts > 0).astype(jnp.int32), lockstep)
         return [range(1), possible_counts], any_run_communicates
-    if is_small or lockstep is not None:
+    if shares_program or lockstep is not None:
         return [possible_counts], jnp.zeros_like(route_counts)
 
     # The variants are for no route, for one route and for more, as far as those can occur.

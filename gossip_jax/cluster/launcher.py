@@ -56,7 +56,7 @@ def run(
 
     Returns:
       0 if the run finished, even without some processes. Otherwise the exit code of the process that
-      failed first, or 128 + n if signal n ended it.
+      caused the failure, or 128 + n if signal n ended it.
     """
     environment = os.environ if environment is None else environment
     children: list[_Child] = []
@@ -148,10 +148,14 @@ class _Child:
 def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child | None:
     """Returns the child that made the run fail, or None if the run finished.
 
-    A child that fails by itself is returned at once. That does not hold for one that a signal ended
-    (an exit code of 128 or more) or that exited because of another (`PEER_LOST`, `LEFT_BEHIND`): the
-    others decide for themselves whether they continue. The run finished if any child exits with 0.
-    Otherwise a child that a signal ended is taken for the cause.
+    The first of these rules that applies decides:
+
+    1. A child that fails by itself is returned at once. That excludes one that a signal ended (an exit
+       code of 128 or more) or that lost another (`PEER_LOST`, `LEFT_BEHIND`), since the others may
+       continue without it.
+    2. The run finished if any child exited with 0.
+    3. Of the children that a signal ended, the first in the list is taken for the cause.
+    4. Otherwise the first child with an error is.
 
     Once a child has exited with 0 or `PEER_LOST`, the run is over. The others then have
     `_GRACE_PERIOD` to exit, so that a hung child is not waited for.

@@ -68,7 +68,10 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         return with_remainder(updates, point, state.weight, new_weight), PushState(new_weight)
 
     def send(params: PyTree, state: PushState, round: Round) -> tuple[PyTree, Array]:
-        """Pushes to the round's receivers, and returns the mass and the weight that arrive here."""
+        """Pushes to the round's receivers, and returns the mass and the weight that arrive here.
+
+        `delayed` calls this and `take` as the two halves of an exchange, in place of `update`.
+        """
         arriving = _arriving_weights(state, round, axis_name)
         total = exchange.weighted_neighbour_sum(params, round, arriving, axis_name, wire_dtype)
         return total, exchange.total_weight(round, arriving, axis_name)
@@ -89,6 +92,7 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
             pull = pull / _nonzero(new_weight).astype(pull.dtype)
             return _finite.cast(update.astype(pull.dtype) + pull, update.dtype)
 
+        # Unlike in `update`, the local update is not pushed, so it joins the mass of the new weight.
         updates = jax.tree.map(move, scale(updates, new_weight), params, arrived_mass)
         return with_remainder(updates, params, state.weight, new_weight), PushState(new_weight)
 

@@ -175,6 +175,7 @@ def elastic_averaging(
 
     def is_due(rounds: Round) -> np.ndarray:
         """Whether any worker synchronises in each round, that is, `(step + offset) % τ == 0`."""
+        # One offset in [0, τ) satisfies that, so a look-up spares an array [rounds, workers].
         return np.isin(-rounds.step % period, _offsets(rounds.num_workers, period, phase))
 
     return Protocol(

@@ -111,6 +111,7 @@ def pairing(
     is_large = num_workers > _MAX_WORKERS_ALL_MATCHINGS
     is_factorised = among == "compiled" or (among == "auto" and is_large)
     is_whole_matching = is_factorised and isinstance(p, int | float) and p == 1
+    # These two differ only in the routes that "auto" chooses; see the argument `routes`.
     graph = complete(num_workers, routes) if is_whole_matching else of_peers(num_workers, routes)
     if is_factorised:
         return _FactorisedPairing(num_workers, p, period, graph)

@@ -146,7 +146,7 @@ class Llama(nn.Module):
     def output_embedding(self, weights: PyTree) -> Array:
         """The matrix [vocab_size, hidden_size] for `logits`.
 
-        It has the compute type, unless it is so large that its blocks are converted one at a time.
+        It has the compute type, unless a CPU converts its blocks one at a time (`_is_used_in_blocks`).
         """
         weight = weights["lm_head" if "lm_head" in weights else "embed_tokens"]["weight"]
         return weight if _is_used_in_blocks(weight) else cast(weight, self.dtype)
@@ -448,7 +448,9 @@ def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
     try:
         workers = axis.bound("workers")
     except ValueError:  # asynchronous workers are threads, usually one for each device
-        workers = axis.Axis(None, None, jax.local_device_count(), 1)
+        workers = axis.Axis(
+            devices=None, replicas=None, num_devices=jax.local_device_count(), num_replicas=1
+        )
     # `num_workers` counts the workers that share one memory: the host's, or a device's.
     if jax.default_backend() == "cpu":  # the other processes may be on this host too
         limit_bytes = memory.host_limit()
@@ -480,7 +482,8 @@ def _product(x: Array, weight: Array) -> Array:
 
 def _product_backward(inputs: tuple[Array, Array], d_output: Array) -> tuple[Array, Array]:
     # The weight's gradient sums over the rows of two matrices, so one must be transposed. The barriers
-    # make that the narrower one, which for an adapter has only `rank` columns.
+    # make that the narrower one, which for an adapter has only `rank` columns. Without a barrier, XLA
+    # would fold a transpose back into the product, so each transpose has one.
     x, weight = inputs
     if x.shape[1] < d_output.shape[1]:
         d_weight = lax.optimization_barrier(lax.optimization_barrier(x.T) @ d_output).T

@@ -103,6 +103,8 @@ def flags(
     # The overlap takes at most three quarters of a period.
     period = max(math.ceil(overlap * 4 / 3), _PERIOD, shortest_period)
     if not work.is_iid and period > _PERIOD and sparse_steps < coded_steps:
+        # On non-IID data a long period costs more than waiting does. So the period is only as long as
+        # the exchange, and the run waits for the part of the exchange that --overlap does not hide.
         period = max(math.ceil(sparse_steps), shortest_period)
         return line("sparse_loco", value_bits=2, chunk=4096, period=period, overlap=period // 4)
     return line("corrected_gossip", peers="pairing", p=1, wire_bits=4, period=period, overlap=overlap)

@@ -20,8 +20,8 @@ from gossip_jax.runner.util.flag_names import in_python
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 
 _CELL_WIDTH = 100  # characters
-# If the garbage collector has this many frozen objects or more, the caller has used `gc.freeze`.
-_FROZEN_BY_PYTHON = 10_000
+# Python itself freezes fewer objects than this, so a larger count means that the caller has frozen.
+_MOST_FROZEN_BY_PYTHON = 10_000
 
 
 class _Console(Console):
@@ -58,7 +58,7 @@ def call(quiet: bool) -> Iterator[Console]:
     user_objects.forget_graphs()
     retracing.begin_call()
     # The call does not freeze if the caller has, since `gc.unfreeze` would undo the caller's freeze.
-    should_freeze = gc.get_freeze_count() < _FROZEN_BY_PYTHON
+    should_freeze = gc.get_freeze_count() < _MOST_FROZEN_BY_PYTHON
     if should_freeze:
         gc.freeze()  # The collector then scans only the objects that the call creates.
     try:

@@ -54,7 +54,7 @@ def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.n
         _, numbers = jax.lax.scan(draw_for_sort, keys.derive(key, purpose, *indices), length=num_sorts)
         return numbers
 
-    # A program that draws many numbers is optimised, or it would run fifteen times as long.
-    options = xla.quick_to_compile(1) if size * count > _FEW else xla.for_small_program()
+    # A program that draws many numbers is lightly optimised, or it would run fifteen times as long.
+    options = xla.quick_to_compile(level=1) if size * count > _FEW else xla.for_small_program()
     draw_for_all = jax.vmap(of_one, in_axes=(None, 0), out_axes=1, axis_size=count)
     return jax.jit(draw_for_all, compiler_options=options)

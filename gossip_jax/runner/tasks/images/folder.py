@@ -185,9 +185,10 @@ def _files_by_split(folder: Path, is_partial: bool = False) -> dict[str, list[tu
         if len(inner) != 1 or inner[0].is_symlink() or not _subfolders(inner[0]):
             break
         folder = inner[0]
-    roots = _split_folders(folder)
-    if not roots or (len(roots) == 1 and not _subfolders(roots["train"])):
-        roots = {"train": folder}  # a class may be called "train"
+    roots = _split_folders(folder)  # for each split, the folder that holds its classes
+    is_train_a_class = len(roots) == 1 and not _subfolders(roots["train"])
+    if not roots or is_train_a_class:  # The folder has no splits, and holds the classes itself.
+        roots = {"train": folder}
         if not is_partial:
             _refuse_splits_as_classes(folder)
     elif not is_partial:

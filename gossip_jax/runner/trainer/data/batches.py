@@ -27,6 +27,7 @@ from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.util import numerics
 
 # Runs store digests of their pieces, so a change to these makes their data count as changed.
+# They do not limit a stream that must be read in whole epochs.
 _PIECE_BYTES = 2**20  # the largest size of a piece, unless a single batch is larger
 _STEPS_OF_STREAM = 64  # the most steps in a stream's piece; each call of a stream may open a file
 _STEPS_OF_SOURCE = 8  # the most steps in a source's piece
@@ -113,6 +114,7 @@ class Batches:
         Raises:
           ValueError: the task's source or stream failed.
         """
+        # Only a run of an earlier release has `shuffle_intervals`, which shuffles a stream's epochs.
         if self.is_streamed and not self.settings.shuffle_intervals:
             return self._call_stream(worker, range(int(steps[0]), int(steps[-1]) + 1))
         # `places` [steps, B] index the shard, and `passes` says how often it was traversed before.
@@ -202,9 +204,11 @@ class Batches:
 def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> np.ndarray:
     """Returns the shards with which a run continues the order of another number of workers.
 
-    `workers` is that earlier number, and `cursor` says how far those workers had read.
+    `workers` is that earlier number, and `cursor` says how far those workers had read. Their order is
+    rebuilt as that of a branch with these two values. That recurs once for each earlier change in the
+    number of workers, since only such a change sets `cursor.resized`.
     """
-    assert config.training.origin is not None
+    assert config.training.origin is not None  # a branch's record of its parent, with its cursor
     origin = dataclasses.replace(config.training.origin, cursor=cursor)
     # The batch size is a placeholder, on which the result does not depend.
     earlier_config = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)

@@ -36,7 +36,7 @@ class Host(NamedTuple):
 
     needed: int = 0  # bytes in addition to what its devices hold, even if these are CPUs
     share: float = math.inf  # its part of the memory limits that it has in common with other processes
-    on_device: int = 0  # the most bytes that arrays from before the run take on one of its devices
+    earlier_bytes: int = 0  # the most bytes that arrays from before the run take on one of its devices
 
     @property
     def available(self) -> float:
@@ -143,7 +143,7 @@ def require_frozen_fit(frozen: PyTree, placement: gj.Placement, host: Host = UNS
     """Raises ValueError if frozen parameters, which are still on the host, do not fit the devices."""
     # Some leaves may be Python numbers, which have no `nbytes`.
     frozen_bytes = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(frozen))
-    host = host._replace(on_device=in_use(placement, frozen))
+    host = host._replace(earlier_bytes=in_use(placement, frozen))
     _require_room("the frozen parameters", len(placement.devices) * frozen_bytes, placement, host)
 
 
@@ -177,7 +177,7 @@ def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
             f"{decimal(int(host.available))} are available{_on_host(host)}; use a smaller model, or "
             f"fewer workers on this machine, such as with {flag('devices_per_worker')}"
         )
-    return sharing_devices, 0, max(available - host.on_device, 0)
+    return sharing_devices, 0, max(available - host.earlier_bytes, 0)
 
 
 def free(placement: gj.Placement, host: Host, used: float) -> float:
@@ -190,8 +190,8 @@ def _where(placement: gj.Placement, host: Host) -> str:
     """Returns the words that say in a message which memory is meant."""
     if placement.devices[0].platform == "cpu":
         return _on_host(host)
-    if host.on_device > 0.01 * memory_of(placement)[1]:  # more than 1% of the device's memory
-        return f" on a device, beside {decimal(host.on_device)} of this process's other arrays"
+    if host.earlier_bytes > 0.01 * memory_of(placement)[1]:  # more than 1% of the device's memory
+        return f" on a device, beside {decimal(host.earlier_bytes)} of this process's other arrays"
     return " on a device"
 
 
@@ -239,11 +239,12 @@ def require_steps_fit(
     if sufficient:
         remedy = f"use {flag('accumulate', sufficient[0])}, which keeps the batch size"
     else:
-        remedy = _smaller_state(placement)
+        smaller_state = _smaller_state(placement)
         if config.communication.overlap:
-            remedy = f"{flag('overlap', 0)}, {remedy}"
-        remedy = f"use {remedy}"
-        if examples > settings.accumulate and activations:
+            smaller_state = f"{flag('overlap', 0)}, {smaller_state}"
+        remedy = f"use {smaller_state}"
+        can_shrink_activations = examples > settings.accumulate and activations > 0
+        if can_shrink_activations:
             remedy = f"{flag('accumulate', examples)} is not enough: also {remedy}"
     raise DoesNotFitError(
         f"out of memory: training needs {decimal(held + temporary)}, of which {decimal(temporary)} for "
@@ -314,6 +315,7 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
     # An allocator whose pool grows on demand reports a limit of 0.
     limit = min(_statistic(device, "bytes_limit") or math.inf for device in local)
     has_fraction = any(variable in os.environ for variable in _FRACTION_VARIABLES)
+    # A GPU keeps a margin, unless the user has chosen how much of it JAX may take.
     if local[0].platform == "gpu" and not has_fraction:
         return 1, limit * _LARGEST_FRACTION
     return 1, limit

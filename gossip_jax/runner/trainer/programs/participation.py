@@ -28,9 +28,9 @@ Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
 """
 
 
-def num_sampled(share: float, num_workers: int) -> int:
-    """Returns the number of participants: the fraction `share` of the workers, rounded, at least 1."""
-    return max(math.floor(share * num_workers + 0.5), 1)
+def num_sampled(fraction: float, num_workers: int) -> int:
+    """Returns the number of participants: a fraction of the workers, rounded, at least 1."""
+    return max(math.floor(fraction * num_workers + 0.5), 1)
 
 
 def sampled(config: Resolved, present: Sequence[int], steps: np.ndarray) -> np.ndarray:
@@ -59,13 +59,13 @@ class Cohorts:
     """Moves rows between the placement of all workers (`whole`) and that of a cohort."""
 
     whole: gj.Placement
-    share: float
+    fraction: float  # of the workers that train in a period
     _jit: xla.Jits = dataclasses.field(default_factory=xla.Jits)
 
     @functools.cached_property
     def placement(self) -> gj.Placement:
         """The placement of a cohort, which holds the fraction `share` of each device's workers."""
-        workers_per_device = num_sampled(self.share, self.whole.workers_per_device)
+        workers_per_device = num_sampled(self.fraction, self.whole.workers_per_device)
         cohort_workers = workers_per_device * len(self.whole.devices)
         is_whole = cohort_workers == self.whole.num_workers
         return self.whole if is_whole else dataclasses.replace(self.whole, num_workers=cohort_workers)

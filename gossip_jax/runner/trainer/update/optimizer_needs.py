@@ -58,23 +58,19 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     """
     task = config.task.import_task()
     adapter.check_schedule(task)
-    schedule_code = None
-    if task.schedule is not None:
-        schedule_code = Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
-    # These flags say how the parameters are laid out, which changes what some optimizers compute.
-    marks, structure = jax.tree.flatten(
-        [config.task.stacked(params), config.task.outputs_first(params)]
+    # `usage` is filled in step by step. The rate counts as compiled in until a trace shows otherwise.
+    usage = Usage(
+        rate=config.optimization.learning_rate, code=_key_of_schedule_and_layout(config, params)
     )
-    # `rate` is compiled in, unless it becomes None and so an argument. `code` is the cache key of the
-    # compiled programs, and `Unique()` is a key that never matches.
-    usage = Usage(rate=config.optimization.learning_rate, code=(schedule_code, *marks, structure))
     if task.wrapper is None and task.eval_params is None:
-        if not config.data.plain_task:  # A run of an earlier release gives its optimizer no inputs.
+        is_of_earlier_release = not config.data.plain_task
+        if is_of_earlier_release:  # Its optimizer gets no inputs, and shares no compiled program.
             return Usage(code=Unique())
         if task.optimizer is None:  # The optimizer is built in, so its rate can be traced.
             return usage._replace(rate=None)
 
-    # Trace the optimizer alone, on the parameters that the wrapper passes to it.
+    # Trace the optimizer alone, on the parameters that the wrapper passes to it. `_trace` leaves the
+    # wrapper out for as long as `usage.accepted_by_wrapper` is None.
     inner_params = params
     trace_for = functools.partial(_trace, config, updates_per_epoch, loss)
     if task.wrapper is not None:
@@ -84,10 +80,12 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     with user_code("the task's optimizer"):
         usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner_params))
         inputs = stand_ins(np.zeros((), loss.dtype))
+        # Find the hyperparameters that the optimizer's state derives from the rate.
         usage = rate_injection.with_injected(config, usage, inner_params, inputs)
     rate_injection.require_known_rate(config, updates_per_epoch, usage, inner_params, inputs)
 
-    # Trace it in its wrapper. `task_state` is the part of the state that the task's code made.
+    # Trace it in its wrapper, by setting `usage.accepted_by_wrapper`. `task_state` is the part of the
+    # state that the task's code made.
     trace = functools.partial(trace_for, params)
     _, local_state = traced.result
     task_state = local_state
@@ -109,6 +107,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         usage = usage._replace(evaluated=jax.tree.structure(task_state))
 
     _require_supported(config, updates_per_epoch, usage, params)
+    # The optimizer may count fewer steps than the run takes, as inside `optax.MultiSteps`.
     has_own_pace = schedule_count.differs_from_steps(config, updates_per_epoch, usage, params, inputs)
     usage = usage._replace(has_own_pace=has_own_pace)
     if usage.is_around and not optimizer.is_alone(config):
@@ -125,6 +124,20 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     return usage._replace(code=(usage.code, traced.code) if is_fully_traced else Unique())
 
 
+def _key_of_schedule_and_layout(config: Resolved, params: PyTree) -> Hashable:
+    """Returns a cache key for the task's schedule, and for the layout of its parameters.
+
+    Some optimizers, such as Muon, compute differently if an array stacks layers or is transposed.
+    """
+    schedule = config.task.import_task().schedule
+    schedule_code = None
+    if schedule is not None:
+        schedule_code = Trace(schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
+    layouts = [config.task.stacked(params), config.task.outputs_first(params)]
+    marks, structure = jax.tree.flatten(layouts)
+    return (schedule_code, *marks, structure)
+
+
 def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inputs:
     """Returns inputs for tracing an optimizer without a batch.
 
@@ -133,11 +146,11 @@ def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inpu
     calls = [] if calls is None else calls
 
     def objective(name: str) -> Callable[[PyTree], Array]:
-        def squared_norm(params: PyTree) -> Array:
+        def stand_in_loss(params: PyTree) -> Array:
             calls.append(name)
             return sum(jnp.abs(leaf).sum().astype(value.dtype) ** 2 for leaf in jax.tree.leaves(params))  # pyright: ignore[reportReturnType]
 
-        return squared_norm
+        return stand_in_loss
 
     def grad_fn(params: PyTree, _: int) -> PyTree:
         calls.append("grad_fn")
@@ -233,7 +246,7 @@ def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before:
     if shapes(updates) != shapes(params):
         raise ValueError(
             "the task's optimizer must return updates with the shapes of the parameters. It gets the "
-            "gradient of a batch, not that of each example, as dpsgd needs"
+            "gradient of a batch, not that of each example, as optax.contrib.dpsgd needs"
         )
 
 
@@ -321,6 +334,7 @@ def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_per
         return jax.tree.structure(node) == jax.tree.structure(inner)
 
     def wrapper_has(is_wanted: Callable[[PyTree], bool]) -> bool:
+        # The search stops at the inner state, so that it finds no node within that state.
         nodes = nodes_of(state, lambda node: is_inner(node) or is_wanted(node))
         return any(not is_inner(node) for node in nodes)
 
