@@ -19,6 +19,9 @@ from gossip_jax._base.wire import at_least_float32
 
 _LOWEST = float(jnp.finfo(jnp.bfloat16).min)
 """Entries at or below this are frozen masks (`-inf` or `finfo.min`), and add nothing to a distance."""
+_WRONG_MEAN = (
+    "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
+)
 
 
 def num_correct(
@@ -144,9 +147,7 @@ def consensus_distance(
         return _distance(leaves, buckets)
     means = _floating_arrays(mean)
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
-        raise ValueError(
-            "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
-        )
+        raise ValueError(_WRONG_MEAN)
     if spans_processes:  # an array on this process's devices alone cannot enter the program
         means = [leaf if _buckets.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
     return _distance_from(leaves, means)
@@ -170,9 +171,12 @@ def _distance_in_step(params: PyTree, mean: PyTree, axis_name: axis.AxisName) ->
 
     leaves = exchange.varying(real_rows(params), axis_name)
     means = exchange.mean(leaves, axis_name) if mean is None else real_rows(mean)
+    # Axes of length 1 do not count, since `jax.shard_map` leaves one on each worker's block.
+    if [row.squeeze().shape for row in means] != [row.squeeze().shape for row in leaves]:
+        raise ValueError(_WRONG_MEAN)
     squares = []
     for leaf, leaf_mean in zip(leaves, means, strict=True):
-        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - leaf_mean)
+        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - leaf_mean.reshape(leaf.shape))
         squares.append(jnp.square(deviation).sum())
     total = exchange.varying(_sum_in_common_dtype(squares), axis_name)
     return jnp.sqrt(exchange.mean(total, axis_name))

@@ -90,6 +90,7 @@ def _detection_method() -> str | None:
     # JAX detects SLURM and TPU pods by their variables, even inside Kubernetes.
     variables = ("SLURM_STEP_NODELIST", "TPU_WORKER_HOSTNAMES", "TPU_PROCESS_ADDRESSES")
     has_other_method = any(name in os.environ for name in variables)
+    # JAX detects Kubernetes too, but only warns and skips it if its package is missing.
     if "KUBERNETES_SERVICE_HOST" in os.environ and not has_other_method:
         extras.require("kubernetes", "k8s", "--coordinator auto under Kubernetes")
     return None

@@ -88,7 +88,10 @@ def messages(leaf: Array | jax.ShapeDtypeStruct, bits: int) -> list[jax.ShapeDty
 
 
 def rotate(leaf: Array, noise: Noise) -> Blocks:
-    """Cuts a leaf into zero-padded blocks, and rotates each. `-inf` and `finfo.min` count as 0."""
+    """Cuts a leaf into zero-padded blocks, and rotates each.
+
+    Infinities count as 0, and so do magnitudes near float32's largest, as in a mask of `finfo.min`.
+    """
     blocks = jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)).reshape(-1, BLOCK)
     return _hadamard(_finite.without_masks(blocks) * noise.signs)
 
@@ -225,11 +228,11 @@ class Coder:
         self, arrays: list[Array], coded: list[int], blocks: list[Array], route: ArrayLike
     ) -> Read:
         """Sends the probes and then the codes. `blocks` holds the rotation of each coded array."""
-        messages = list(arrays)
+        first_sent = list(arrays)  # the other arrays travel with the probes
         for i, rotated in zip(coded, blocks, strict=True):
-            messages[i] = _shard_rows(probe(rotated, self.noise))
-        theirs = self._receive_joined(messages, route)  # the other arrays travel with the probes
-        steps = [step_size(messages[i], _shard_rows(theirs[i]), self.bits) for i in coded]
+            first_sent[i] = _shard_rows(probe(rotated, self.noise))
+        theirs = self._receive_joined(first_sent, route)
+        steps = [step_size(first_sent[i], _shard_rows(theirs[i]), self.bits) for i in coded]
         codes = self._encode(blocks, steps, route)
         received = self._receive_joined(codes, route)
 

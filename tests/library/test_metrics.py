@@ -162,3 +162,11 @@ def test_a_frozen_mask_survives_the_mean_and_adds_no_distance(dtype, num_workers
     assert metrics.consensus_distance((weights, masks)) == pytest.approx(np.arange(num_workers).std())
     for entry in (1, 2):  # which one worker does not share
         assert not jnp.isfinite(metrics.consensus_distance(masks.at[0, entry].set(0)))
+
+
+def test_within_a_step_a_mean_that_only_broadcasts_is_refused():
+    params = jnp.arange(6.0).reshape(2, 3)
+    distance = jax.vmap(metrics.consensus_distance, (0, None), axis_name="workers")
+    assert distance(params, params.mean(axis=0))[0] == pytest.approx(np.sqrt(6.75))
+    with pytest.raises(ValueError, match="shapes of one replica"):
+        distance(params, params)

@@ -238,7 +238,7 @@ class _Link:
     """What the driver knows of one worker."""
 
     reports: list[Report]  # in order of their epochs; the first may be one that was evaluated
-    with_state: Report  # the latest report that came with its state
+    last_full_report: Report  # the latest report that came with its state
     wanted: int = 0  # the epoch whose state the worker is asked for; 0 for none
     is_ready: bool = False
     must_fetch: bool = False  # whether the worker joins late, and must first copy a peer's replica
@@ -337,12 +337,14 @@ class _Driver:
 
             # The time limit for the other states starts only once the first state has arrived.
             self._wait_for(
-                lambda: is_complete() or any(link.with_state.epoch >= epoch for link in self._links)
+                lambda: (
+                    is_complete() or any(link.last_full_report.epoch >= epoch for link in self._links)
+                )
             )
             self._wait_for(is_complete, 2 * self._timeout)
             completed = []
             for link, report in zip(self._links, reports, strict=True):
-                latest = link.with_state if report.state is None else report
+                latest = link.last_full_report if report.state is None else report
                 link.wanted = 0
                 completed.append(
                     report._replace(state=latest.state, epoch=min(report.epoch, latest.epoch))
@@ -404,7 +406,7 @@ class _Driver:
                     link.must_fetch = self._last_epoch > 0  # whether training has begun
                     steps_at_start = self._steps[worker]
                     # On Ray, the latest state that the driver has may be older than the latest report.
-                    start = link.reports[-1]._replace(state=link.with_state.state)
+                    start = link.reports[-1]._replace(state=link.last_full_report.state)
                     link.wanted = 0
                     self._pool.call(worker, "start", start, steps_at_start)
                     self._count_bytes(start)
@@ -435,7 +437,7 @@ class _Driver:
             for report in (status.wanted, *status.reports):
                 if report is not None and report.state is not None:
                     self._count_bytes(report)
-                    link.with_state = report
+                    link.last_full_report = report
                     if report.epoch == link.wanted:
                         link.wanted = 0
             if status.reports or status.wanted:

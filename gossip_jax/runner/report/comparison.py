@@ -220,7 +220,7 @@ def _with_one_format(metric: Metric, values: Iterable[float], digits: int) -> Me
     """Returns the metric, set to print all values with the same decimals, or all with an exponent.
 
     Without exponents, the largest value has at least `digits` significant digits, and the smallest at
-    most one fewer. A share and a metric with its own `report_format` have one format already.
+    least `digits - 1`. A share and a metric with its own `report_format` have one format already.
     """
     magnitudes = [abs(value) for value in values if value and math.isfinite(value)]
     if metric.is_share or metric.report_format != Metric.report_format or not magnitudes:
@@ -491,7 +491,7 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
         f"confidence interval of its mean (Student's t). A difference is significant if its interval "
         f"excludes 0. The intervals are not corrected for multiple comparisons."
     )
-    note += optimizer_warning(rows) + _footnotes(lines)
+    note += optimizer_warning(rows) + _footnotes([line[1:] for line in lines])  # two columns are labels
     title = f"{table.title}; against {baselines}"
     return Grid(title, tuple(header), tuple(lines), note).without_empty_columns()
 
@@ -597,9 +597,10 @@ def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
     edited_labels: set[str] = set()
     # Each tuple starts with the setting that names code. A graph also depends on the number of workers.
     for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
+        part = names[0]  # A run's digest of that code has the name of the setting.
         by_code = grouped(rows, lambda runs, names=names: tuple(runs.config.select(names).values()))
         for related_rows in by_code.values():
-            if names[0] in edited(_starts(related_rows)):
+            if part in edited(_starts(related_rows)):
                 edited_labels.update(runs.row.label for runs in related_rows)
     by_data = grouped(rows, lambda runs: (runs.config.data_key, runs.config["workers"]))
     for related_rows in by_data.values():

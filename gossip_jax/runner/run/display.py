@@ -195,7 +195,7 @@ class EpochProgress:
         steps = engine.settings.steps
         self._unit = "epoch" if steps is None else "step"
         self._total = self._epochs if steps is None else steps
-        self._last_line = -_SECONDS_BETWEEN_LINES  # when the last line about an epoch was printed
+        self._epoch_line_at = -_SECONDS_BETWEEN_LINES  # when the last line about an epoch was printed
         self._loss = self._score = self._phase = ""
         self._scored_at = 0  # the step of the last validation
         self._began = awake_clock.seconds()
@@ -204,10 +204,12 @@ class EpochProgress:
         self._is_settled = False  # whether an epoch has ended, after which everything is compiled
         self._cell = cell_of(console)
         self._has_bar = has_bars(console) or self._cell is not None
-        self._status = ""  # the text on the loss, rate, score and time; empty until a rate is measured
+        self._measured_text = (
+            ""  # the text on the loss, rate, score and time; empty until a rate is measured
+        )
         self._first_step = done
         self._seconds: tuple[float, float] | None = None  # the expected total and remaining time
-        self._printed = self._began  # when the last line of any sort was printed
+        self._any_line_at = self._began  # when the last line of any sort was printed
         self._has_ended = threading.Event()
         self._reminder = threading.Thread(target=self._remind, daemon=True)
         self._bar = Live(
@@ -247,7 +249,7 @@ class EpochProgress:
             self._timed_from = now, self._step
         self._phase = phase
         self._entered = now
-        if not self._has_bar and not self._status and phase in ("compiling", "training"):
+        if not self._has_bar and not self._measured_text and phase in ("compiling", "training"):
             self._print(phase)
         self._tell()
 
@@ -276,22 +278,22 @@ class EpochProgress:
         if not self._is_settled:
             self._is_settled = True
             self._timed_from = now, self._step
-        seconds_since_line = now - self._last_line
+        seconds_since_line = now - self._epoch_line_at
         min_interval = _TIME_BETWEEN_LINES * (now - self._began)
         is_due = seconds_since_line >= max(_SECONDS_BETWEEN_LINES, min_interval)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
-            self._last_line = now
-            self._print(f"{self._current_status().reached}, {self._status}")
+            self._epoch_line_at = now
+            self._print(f"{self._current_status().reached}, {self._measured_text}")
         self._tell()
 
     def _tell(self) -> None:
         """Passes the status to `on_status`, without the phase's duration, which would go stale."""
-        if not self._status:
+        if not self._measured_text:
             text = self._phase
         elif self._phase in ("", "training"):
-            text = self._status
+            text = self._measured_text
         else:
-            text = f"{self._status}, {self._phase}"
+            text = f"{self._measured_text}, {self._phase}"
         self._on_status(self._current_status()._replace(text=text))
 
     def _reach(self, step: int) -> None:
@@ -312,7 +314,7 @@ class EpochProgress:
         self._seconds = total_seconds, remaining_seconds
         step_text = f"step {step}, " if self._unit == "epoch" else ""
         scored_at = f" at step {self._scored_at}" if 0 < self._scored_at < step else ""
-        self._status = (
+        self._measured_text = (
             f"{step_text}{self._loss}{format_rate(steps_per_second)} steps/s{self._score}{scored_at}, "
             f"left {datetime.timedelta(seconds=round(remaining_seconds))}"
         )
@@ -321,14 +323,16 @@ class EpochProgress:
         """Prints the bar's text whenever a log has been silent for long."""
         while not self._has_ended.wait(_LONGEST_SILENCE / 10):
             now = awake_clock.seconds()
-            if now - self._printed >= max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)):
+            if now - self._any_line_at >= max(
+                _LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)
+            ):
                 self._print(self._line())
 
     def _current_status(self) -> Status:
         """Returns the current status. Its text ends with the phase, unless steps are being counted."""
         seconds = datetime.timedelta(seconds=round(awake_clock.seconds() - self._entered))
-        parts = [self._status] if self._status else []
-        if self._phase and not (self._phase == "training" and self._status):
+        parts = [self._measured_text] if self._measured_text else []
+        if self._phase and not (self._phase == "training" and self._measured_text):
             parts.append(f"{self._phase} {seconds}")
         text = ", ".join(parts)
         return Status(self._unit, self._position, self._total, text, self._seconds)
@@ -342,7 +346,7 @@ class EpochProgress:
         return self._step / self._engine.steps_after(1) if self._unit == "epoch" else self._step
 
     def _print(self, line: str) -> None:
-        self._printed = awake_clock.seconds()
+        self._any_line_at = awake_clock.seconds()
         self._console.print(f"{self._label}, {line}", soft_wrap=True)
 
 

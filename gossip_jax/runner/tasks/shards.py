@@ -30,8 +30,8 @@ def divide[T](
     the classes in random order. With `dirichlet`, each worker in turn draws class proportions from a
     Dirichlet distribution, and samples its examples accordingly, without replacement. If a class runs
     out, the worker renormalises its proportions over the remaining classes. The last workers therefore
-    see fewer classes: with 16 workers and α = 1, the largest class makes up half of the last shard, and
-    a third of the others.
+    see fewer classes: with 10 classes, 16 workers and α = 1, the largest class makes up half of the
+    last shard, and a third of the others.
 
     Args:
       train: the examples.

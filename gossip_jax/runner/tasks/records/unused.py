@@ -36,7 +36,7 @@ class Unused:
         fields. A field that is named like a label counts only where `prose` or `certain` counts it too.
       prose: the records among `words` in which the words are a sentence, or are long.
       certain: the records among `words` in which the field is certainly a passage, because it is too
-        long for metadata or is named as one.
+        long for metadata or has the name of a passage.
     """
 
     words: dict[str, int] = dataclasses.field(default_factory=dict)

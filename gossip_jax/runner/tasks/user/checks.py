@@ -21,7 +21,10 @@ def require_arrays(tree: PyTree, what: str) -> None:
 
 
 def require_frozen(frozen: PyTree, what: str) -> None:
-    """Like `require_arrays`, but allows other libraries' arrays, which are converted when placed."""
+    """Raises ValueError unless a task's frozen parameters are arrays.
+
+    Unlike `require_arrays`, it allows other libraries' arrays, which are converted when placed.
+    """
 
     def unless_convertible(leaf: object) -> object:
         return None if hasattr(leaf, "__array__") or hasattr(leaf, "__jax_array__") else leaf

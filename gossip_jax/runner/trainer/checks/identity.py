@@ -37,7 +37,11 @@ from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Spec
 
 Parts = dict[str, str]
-"""Digests by the name of their part. One that begins with `INCOMPLETE` cannot show an equality."""
+"""Digests by the name of their part.
+
+A digest that is just `INCOMPLETE` is missing, because its part could not be traced. One that begins
+with `INCOMPLETE` covers only some of its part: it can show an edit, but not that nothing has changed.
+"""
 
 EXACT = (
     "training data",
@@ -223,7 +227,8 @@ class Identity:
         if unwrapped:
             config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **unwrapped))
             plain = Identity(config, self._dataset, self.frozen, batches=self.data.batches)
-        eval_batch_size = Task.eval_batch_size if self.config.data.strict_task else None
+        default_size = Task.eval_batch_size
+        eval_batch_size = default_size if self.config.data.strict_task else None
         parts = plain._model(batch_size, eval_batch_size)
         if INCOMPLETE in parts.values():
             return self._model(batch_size)
@@ -277,7 +282,7 @@ class Identity:
         config = self.config
         task = self._task
         params, _ = self._initial_model
-        values: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
+        values: list[object] = [self._layout_flags(), ""]  # stored runs hold digests of this form
         if task.schedule is not None and config.optimization.schedule == adapter.OWN:
             values.append(self._digest(task.schedule, _COUNT))
         if config.optimization.optimizer == adapter.OWN:
@@ -288,14 +293,19 @@ class Identity:
         """Digests the optimizer as a step calls it: in its wrapper, and followed by `eval_params`."""
         config = self.config
         params, _ = self._initial_model
-        # `usage` says how the optimizer is called, here with epochs of 1 step. This step has no
-        # protocol, so the wrapper cannot go around one.
-        usage = optimizer_needs.find(config, 1, params, _VALUE)._replace(is_around=False)
+        updates_per_epoch = 1  # The digest must not depend on the size of the data.
+        # `usage` says how the optimizer is called. This step has no protocol, so the wrapper cannot go
+        # around one.
+        usage = optimizer_needs.find(config, updates_per_epoch, params, _VALUE)
+        usage = usage._replace(is_around=False)
 
         def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
-            rate = optimizer.learning_rate(config, config.optimization.learning_rate, 1)
-            local = functools.partial(optimizer.local_optimizer, config, rate, usage)
-            wrapped = optimizer.wrapped(config, rate, usage, local, optimizer_needs.stand_ins(value))
+            rate = optimizer.learning_rate(config, config.optimization.learning_rate, updates_per_epoch)
+            # An optimizer may ask for the loss, or for a function that computes it. There is no batch
+            # here, so it gets stand-ins for those inputs.
+            inputs = optimizer_needs.stand_ins(value)
+            optimizer_for = functools.partial(optimizer.local_optimizer, config, rate, usage)
+            wrapped = optimizer.wrapped(config, rate, usage, inner=optimizer_for, inputs=inputs)
             initial = wrapped.init(params)
             updates, state = wrapped.update(
                 grads, as_unknown(initial), params, round=silent_round(1, count)
@@ -304,10 +314,13 @@ class Identity:
             model = optimizer.eval_params(config, usage, params, state) if has_eval_params else None
             return initial, updates, state, model
 
-        return _joined(self._marks(), self._digest(step, params, params, _VALUE, _COUNT))
+        return _joined(self._layout_flags(), self._digest(step, params, params, _VALUE, _COUNT))
 
-    def _marks(self) -> list[bool]:
-        """Returns which parameters hold stacked layers, and then which have their output axis first."""
+    def _layout_flags(self) -> list[bool]:
+        """Returns which parameters hold stacked layers, and then which have their output axis first.
+
+        Some optimizers, such as Muon, compute differently for such parameters.
+        """
         task = self.config.task
         params, _ = self._initial_model
         return jax.tree.leaves([task.stacked(params), task.outputs_first(params)])
@@ -326,7 +339,8 @@ class Identity:
         config = self.config
         # The protocol may take the learning rate and the run's key, for which it gets fixed stand-ins.
         is_constant = not callable(optimizer.learning_rate(config, 1.0, 1))
-        options = optimizer.offered(config, 0.5 if is_constant else lambda step: 1 / (1 + step), None)
+        rate = 0.5 if is_constant else lambda step: 1 / (1 + step)
+        options = optimizer.protocol_arguments(config, rate, key=None)
         if "key" in options:
             options["key"] = keys.run_key(0)
         protocol = config.spec.build(**options)
@@ -359,7 +373,7 @@ class Identity:
 
 
 def _joined(*values: object) -> str:
-    """Digests several values. The result is incomplete if a digest among them is.
+    """Digests several values. The result is missing, or incomplete, if a digest among them is.
 
     A `Digest` is a string that also describes floats, so that it can be compared up to rounding. If
     some values are one, so is the result. The other values must then still be exactly equal.
@@ -373,5 +387,6 @@ def _joined(*values: object) -> str:
     if not described:
         return exact
     others = [None if isinstance(value, Digest) else value for value in values]
-    floats = functools.reduce(Floats.joined, described, Floats.of(None, others))
+    without_floats = Floats.of(tree=None, place=others)  # It describes only the exact values.
+    floats = functools.reduce(Floats.joined, described, without_floats)
     return Digest(exact, lambda: floats)

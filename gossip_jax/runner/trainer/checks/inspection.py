@@ -330,7 +330,9 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
 @retracing.anew()
 def _trace_protocol(config: Resolved, params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
     """Returns the shapes of the parameters and the state, before and after a step."""
-    protocol = config.spec.join(optax.identity(), **optimizer.offered(config, lambda step: 1.0, None))
+    protocol = config.spec.join(
+        optax.identity(), **optimizer.protocol_arguments(config, lambda step: 1.0, None)
+    )
 
     def step(params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
         state = protocol.init(params)

@@ -7,7 +7,7 @@ from typing import Any
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.config import Resolved, resolve, typed, user_objects
 from gossip_jax.runner.config.user_protocol import OwnSpec, states_dropout
-from gossip_jax.runner.trainer.update.optimizer import learning_rate, offered
+from gossip_jax.runner.trainer.update.optimizer import learning_rate, protocol_arguments
 from gossip_jax.runner.util.flag_names import flag
 
 
@@ -24,7 +24,7 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
     spec = config.spec
     if isinstance(spec, OwnSpec):
         # The peak rate, the epoch's length and the key are dummies, since the text only names them.
-        options = offered(config, learning_rate(config, 1.0, 1), None)
+        options = protocol_arguments(config, learning_rate(config, 1.0, 1), None)
         options["key"] = _Named("the run's key")
         if options.get("learning_rate"):
             options["learning_rate"] = _Named("the run's schedule")

@@ -126,7 +126,7 @@ def make_parts(
     peak = usage.rate or numbers["learning_rate"]
     rate = learning_rate(compiled, peak, updates_per_epoch, numbers.get("warmup"))
     traced_options = {name: value for name, value in numbers.items() if name not in _LOCAL}
-    options = offered(compiled, rate, key) | traced_options
+    options = protocol_arguments(compiled, rate, key) | traced_options
     return rate, compiled.spec.build(**options)
 
 
@@ -172,7 +172,9 @@ def placeholders(compiled: Resolved) -> dict[str, Any]:
     return {name: period if name in _COUNTS else 0.5 for name in compiled.traced}
 
 
-def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
+def protocol_arguments(
+    config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None
+) -> dict[str, Any]:
     """Returns the protocol's options, with the run's key and learning rate if it takes them."""
     spec = config.spec
     options = config.protocol_options

@@ -83,7 +83,7 @@ def require_known_rate(
     if protocol.origin:  # the name and the arguments of the built-in factory that made it
         _, arguments = protocol.origin
     else:  # what a user's factory would get, with a dummy rate and no key
-        arguments = optimizer.offered(config, 1.0, None)
+        arguments = optimizer.protocol_arguments(config, 1.0, None)
     if arguments.get("learning_rate") is None or optimizer.is_alone(config):
         return
     constant_rate = (lambda _: 1.0) if callable(rate) else 1.0
