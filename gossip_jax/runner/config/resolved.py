@@ -10,8 +10,6 @@ import functools
 from collections.abc import Iterable
 from typing import Any
 
-import numpy as np
-
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.runner.config import optimizers, outer, user_objects
@@ -237,13 +235,9 @@ class Resolved(Config):
     @functools.cached_property
     def depends_on_p(self) -> bool:
         """Whether p changes the rounds."""
-        if self.has_own_peers:
+        if not self.spec.needs_schedule or self.has_own_peers or self.training.workers == 1:
             return False
-        if self.has_own_graph:
-            return self.communication.routes in ("at_random", "matcha")
-        full_p_probability = self.schedule(1.0, self["period"]).route_probability()
-        half_p_probability = self.schedule(0.5, self["period"]).route_probability()
-        return not np.array_equal(full_p_probability, half_p_probability)
+        return self["peers"] != "graph" or self.communication.routes in ("at_random", "matcha")
 
     @property
     def protocol_options(self) -> dict[str, Any]:

@@ -381,7 +381,7 @@ class Journal:
         if setup.config.output.keep_every:
             entry["keep_every"] = setup.config.output.keep_every
         entry["identity"] = self._identities()
-        corrected = corrections.since(self.provenance, setup.engine.program.step)
+        corrected = corrections.since(self.provenance, setup.config, setup.engine.program.step)
         for sentence in corrected:
             log.warning(f"an earlier release began this run, and {sentence}; the run records that")
         if corrected:

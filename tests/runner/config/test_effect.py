@@ -19,6 +19,7 @@ from gossip_jax._training import training
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import names_of
+from gossip_jax.runner.config.resolution import resolve
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.trainer.checks import inspection
 from gossip_jax.runner.trainer.update import factory_arguments
@@ -268,3 +269,15 @@ def test_each_other_setting_changes_the_result_or_is_named(name, compiled_once, 
 def test_every_setting_is_tried_or_exempt_with_a_reason():
     tried = {*CHANGES, *names_of("protocol")}
     assert {*names_of("result")} - tried == {*" ".join(EXEMPT.values()).split()}
+
+
+@pytest.mark.parametrize("workers", [2, 54, 1024])
+@pytest.mark.parametrize("peers", ["pairing", "uniform"])
+def test_p_takes_effect_for_any_number_of_workers(peers, workers):
+    def resolved(p):
+        settings = {"workers": workers, "batch_size": workers, "peers": peers, "p": p}
+        return resolve(Config(dataset="digits", protocol="corrected_gossip", **settings))
+
+    assert "p" not in resolved(1 / 8).unused
+    assert resolved("1/4,1/8@10").varies("p")
+    assert resolved(1 / 8)["gain"] == pytest.approx(resolved(1 / 4)["gain"] / 2, rel=0.01)
