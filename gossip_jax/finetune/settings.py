@@ -181,6 +181,8 @@ def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
     texts = keywords.by_name(arguments)
     if "reader" in texts:  # a stored run; up to 0.9.0 it had no `drop`, and could leave out anything
         texts.setdefault("drop", DROP_ALL)
+    # Arguments that were written by hand name no reader, so their runs need one that never changes.
+    texts.setdefault("reader", str(Reader.PIECEWISE.value))
     values: dict[str, Any] = {}
     for setting in dataclasses.fields(FinetuneConfig):
         if setting.name in texts:

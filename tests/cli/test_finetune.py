@@ -580,8 +580,31 @@ def test_a_padded_csv_gives_the_clean_tokens_but_a_run_of_0_5_0_keeps_its_own(co
     for name, delimiter in (("clean.csv", ","), ("padded.csv", ", ")):
         (tmp_path / name).write_text("".join(delimiter.join(row) + "\n" for row in rows))
         configs.append(configured("model", "--text-file", name, "--context", 32)[0])
-    released = [one.replace("reader=5", "reader=3") for one in configs[1]["task_args"]]
+    released = [one.replace("reader=6", "reader=3") for one in configs[1]["task_args"]]
     store(configs[1].replace(task_args=tuple(released)), tmp_path / "run")
     configs.append(configured("--resume", "run")[0])
     clean, padded, resumed = (resolve(config).load().about["sha256"] for config in configs)
     assert clean == padded != resumed
+
+
+@pytest.mark.slow
+def test_a_run_of_0_11_0_keeps_the_spaces_at_the_cuts_of_a_long_document(configured, tmp_path):
+    content = tiny_llama.tokenizer(sentencepiece=True)
+    (tmp_path / "model" / "tokenizer.json").write_text(json.dumps(content))
+    text = "-" * 9000
+    (tmp_path / "text.txt").write_text(text)
+    flags = ["model", "--text-file", "text.txt", *SMALL]
+    new, _ = configured(*flags)
+    num_tokens = len(Pretrained("model").tokenizer.encode(text)) + 2
+    assert resolve(new).load().about["tokens"] == num_tokens
+
+    others = tuple(argument for argument in new["task_args"] if not argument.startswith("reader="))
+    store(new.replace(reader=5, task_args=(*others, "reader=5")), tmp_path / "run")
+    store(new.replace(reader=5, task_args=others), tmp_path / "by_hand")
+    for resuming in (
+        ["--resume", "run"],
+        [*flags, "--out", "run", "--if-exists", "resume"],
+        ["--resume", "by_hand"],
+    ):
+        resumed, _ = configured(*resuming)
+        assert resolve(resumed).load().about["tokens"] == num_tokens + 1

@@ -10,6 +10,7 @@ from gossip_jax.finetune.data.examples import Encoder
 from gossip_jax.finetune.data.template import ChatTemplate
 from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.runner.tasks.records.reader import Source
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import cache
 from tests.support import tiny_llama
 
@@ -60,6 +61,21 @@ def test_a_text_is_tokenised_once_and_again_after_an_edit_or_damage(tmp_path, to
 
     assert tokenise(written(path, tiny_llama.text(30)), tokenizer).total > len(expected)
     assert len(list(cached.glob("*.tokens"))) == 1
+
+
+def test_each_version_of_the_reader_has_its_own_cached_tokens(tmp_path, cached):
+    model = tiny_llama.write(tmp_path / "model")
+    (model / "tokenizer.json").write_text(json.dumps(tiny_llama.tokenizer(sentencepiece=True)))
+    tokenizer = Pretrained(str(model)).tokenizer
+    encoder = Encoder(tokenizer, ChatTemplate(model), 16)
+    path = written(tmp_path / "text.txt", "-" * 8192 + "peer")
+    expected = {
+        Reader.PIECEWISE: [0, *tokenizer.encode("-" * 8192), *tokenizer.encode("peer"), 1],
+        Reader.WHOLE: [0, *tokenizer.encode(path.read_text()), 1],
+    }
+    for reader in (Reader.PIECEWISE, Reader.WHOLE) * 2:
+        assert as_list(token_cache.tokenise(Source(path, reader=reader), encoder)) == expected[reader]
+    assert len(list(cached.glob("*.tokens"))) == 2
 
 
 def test_each_json_record_is_a_document(tmp_path, tokenizer):

@@ -164,7 +164,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
     is_plain = isinstance(first, Document)
     if is_plain:
         documents = (record.pieces for record in records if isinstance(record, Document))
-        pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_json_or_text)
+        pieces = encoder.tokenizer.encode_documents(documents, source.reader)
     else:
         examples = encoder.encode(
             (record for record in records if not isinstance(record, Document)), tally

@@ -17,6 +17,7 @@ import tokenizers
 
 from gossip_jax.finetune.models import hub
 from gossip_jax.finetune.models.architecture import Architecture
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util.files import brief
 
 _CONFIG = "tokenizer_config.json"
@@ -30,9 +31,11 @@ _BATCH = 32  # pieces encoded in parallel
 # These patterns are greedy, so they find the last single space between words, or the last line break.
 _BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
 _BETWEEN_LINES = re.compile(r".*\S\n(?=\S)", re.DOTALL)
-# This is put before a piece that starts at a space, and its tokens are then dropped. SentencePiece
-# tokenizers would otherwise take the piece for the start of a text and add a second space.
-_LEAD = "a"
+# A *lead* is put before a piece that continues a document, and its tokens are then dropped.
+# SentencePiece tokenizers would otherwise take the piece for the start of a text and add a space.
+_LEAD = "a"  # for a piece that starts with white space
+_LINE_LEAD = "a\n"  # for any other piece, whose first word would merge with a letter
+_SPARE_LEAD = "0"  # for a piece whose start merges with its usual lead
 
 
 class _Piece(NamedTuple):
@@ -42,9 +45,13 @@ class _Piece(NamedTuple):
     is_first: bool
     is_last: bool
 
-    @property
-    def needs_lead(self) -> bool:
-        return not self.is_first and self.text.startswith(" ")
+    def lead(self, reader: int) -> str:
+        """Returns the text that this version of `Reader` puts before the piece."""
+        if self.is_first:
+            return ""
+        if reader <= Reader.PIECEWISE:
+            return _LEAD if self.text.startswith(" ") else ""
+        return _LEAD if self.text[0].isspace() else _LINE_LEAD
 
 
 class Tokenizer:
@@ -123,7 +130,7 @@ class Tokenizer:
 
     def started(self, tokens: list[int]) -> list[int]:
         """Returns the tokens of a text with `start` in front, unless they begin with it already."""
-        return tokens if tokens[: len(self.start)] == self.start else self.start + tokens
+        return tokens if _starts_with(tokens, self.start) else self.start + tokens
 
     def ending(self, text: str, tokens: list[int]) -> list[int]:
         """Returns what must follow a text's tokens: `end`, unless the text ends with it already."""
@@ -147,7 +154,7 @@ class Tokenizer:
         return re.compile(pattern or "(?!)")  # "(?!)" matches nothing
 
     def encode_documents(
-        self, documents: Iterable[Iterable[str]], always_enclose: bool = False
+        self, documents: Iterable[Iterable[str]], reader: int = Reader.WHOLE
     ) -> Iterator[np.ndarray]:
         """Yields the tokens of documents, each between `start` and `end`, in bounded memory.
 
@@ -155,22 +162,33 @@ class Tokenizer:
 
         Args:
           documents: each as consecutive parts of its text, which may be split anywhere.
-          always_enclose: add `start` and `end` even to a document that has them.
+          reader: the version of `Reader`. `JSON_OR_TEXT` adds `start` and `end` even to a document
+            that has them.
         """
+        always_enclose = reader <= Reader.JSON_OR_TEXT
         pieces = itertools.chain.from_iterable(map(_pieces, documents))
-        num_lead_tokens = len(self.encode(_LEAD))
+        tokens_by_lead = {lead: self.encode(lead) for lead in ("", _LEAD, _LINE_LEAD)}
         for batch in itertools.batched(pieces, _BATCH, strict=False):
-            texts = [_LEAD + piece.text if piece.needs_lead else piece.text for piece in batch]
+            texts = [piece.lead(reader) + piece.text for piece in batch]
             tokens = []
             for piece, encoded in zip(batch, self.encode_all(texts), strict=True):
-                if piece.needs_lead:
-                    encoded = encoded[num_lead_tokens:]
+                lead_tokens = tokens_by_lead[piece.lead(reader)]
+                if _starts_with(encoded, lead_tokens) or reader <= Reader.PIECEWISE:
+                    encoded = encoded[len(lead_tokens) :]
+                else:
+                    encoded = self._encode_after_spare_lead(piece.text)
                 if piece.is_first:
                     encoded = self.start + encoded if always_enclose else self.started(encoded)
                 tokens += encoded
                 if piece.is_last:
                     tokens += self.end if always_enclose else self.ending(piece.text, encoded)
             yield np.array(self._checked(tokens), self.dtype)
+
+    def _encode_after_spare_lead(self, text: str) -> list[int]:
+        """Returns the tokens of a piece. If it merges with this lead too, it is encoded without one."""
+        lead_tokens = self.encode(_SPARE_LEAD)
+        tokens = self.encode(_SPARE_LEAD + text)
+        return tokens[len(lead_tokens) :] if _starts_with(tokens, lead_tokens) else self.encode(text)
 
     def _checked(self, tokens: list[int]) -> list[int]:
         """Returns the tokens, or raises ValueError if one is outside the model's vocabulary."""
@@ -187,6 +205,10 @@ def token_text(entry: object) -> str | None:
     """The text of a special token in a tokenizer's config, which gives it bare or with its flags."""
     text = entry.get("content") if isinstance(entry, dict) else entry
     return text if isinstance(text, str) else None
+
+
+def _starts_with(tokens: list[int], prefix: list[int]) -> bool:
+    return tokens[: len(prefix)] == prefix
 
 
 def _is_llama(config: dict[str, Any]) -> bool:

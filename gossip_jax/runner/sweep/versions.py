@@ -32,6 +32,7 @@ from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.respelling import respelled
 from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, digest
 from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.util.flag_names import flag
@@ -305,8 +306,17 @@ class Matcher:
                         self._options.out, table.group, folder
                     ):
                         run = _describe_stored_run(config, settings, provenance, record)
-                        runs_by_version.setdefault(version, []).append(run)
+                        runs_by_version.setdefault(version, []).append(self._with_present_reader(run))
         return runs_by_version
+
+    def _with_present_reader(self, run: _StoredRun) -> _StoredRun:
+        """Returns a run of `Reader.PIECEWISE` with today's reader, if that gives it the same data."""
+        if run.kept.get("reader") != Reader.PIECEWISE:
+            return run
+        config = Resolved.unchecked(run.config, reader=Reader.WHOLE.value)
+        kept = {name: value for name, value in run.kept.items() if name != "reader"}
+        present = run._replace(config=config, kept=kept)
+        return run if self._changes(present) else present
 
 
 def _describe_stored_run(

@@ -25,7 +25,8 @@ class Reader(enum.IntEnum):
     UNREPAIRED = 2  # reads records as they stand, from all files that a dataset's card may mean
     PADDED = 3  # leaves the spaces around the cells of a CSV file
     PARTIAL = 4  # skips what it cannot use, and may take one set for validation and test
-    WHOLE = 5  # the current version
+    PIECEWISE = 5  # may add a space where it cuts a long document, and is `PADDED` for `--dataset text`
+    WHOLE = 6  # the current version
 
 
 class Learner(NamedTuple):

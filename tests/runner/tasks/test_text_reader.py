@@ -241,9 +241,13 @@ def test_documents_are_the_files_and_records_without_added_newlines(read, tmp_pa
     assert found == ["one\ntwo", "x?", "", "y\n"]
 
 
+def test_a_padded_table_gives_the_text_of_the_clean_one(read):
+    clean = read("clean.csv", b'id,text\n1,"a, b"\n2,nan\n3," c"\n')
+    assert read("padded.csv", b'id, text\n1, "a, b"\n2, nan \n3, " c"\n') == clean == b"a, b\nnan\n c\n"
+
+
 @pytest.mark.parametrize("version", [4, 5])
 def test_a_padded_table_gives_the_text_that_stored_runs_had(version, tmp_path):
-    """Stored runs have these versions of the reader, so only a new version may strip the cells."""
     path = tmp_path / "a.csv"
     path.write_text('id, text\n1, "a"\n2, b\n')
     assert b"".join(corpus.read(path, version=version)) == b' "a"\n b\n'

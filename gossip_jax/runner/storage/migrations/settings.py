@@ -26,7 +26,7 @@ BEFORE_0_9_0 = {
     "text_bytes": 200_000,
 }
 _BEFORE_0_10_0 = {"strict_task": False}
-_BEFORE_0_12_0 = {"holds_out_tenth": True}
+_BEFORE_0_12_0 = {"holds_out_tenth": True, "reader": Reader.PIECEWISE.value}
 # The earlier defaults for SGD, which also applied to the protocols that now have other defaults.
 _THESIS = {"momentum": 0.99, "learning_rate": 0.001}
 
@@ -108,6 +108,10 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
             if stored.get("legacy_reader", settings["task"] is None):  # the run is from 0.3.0 or before
                 settings["reader"] = Reader.JSON_OR_TEXT.value
     settings.pop("legacy_reader", None)
+    # These two readers differ only for a user's text. Fine-tuning has its own among `task_args`.
+    has_own_text = settings["task"] is None and settings["text_file"] is not None
+    if settings["reader"] == Reader.PIECEWISE and not has_own_text:
+        settings["reader"] = Reader.WHOLE.value
     if "layerwise" not in stored and settings["optimizer"] in LAYERWISE:
         settings["layerwise"] = False
     if "share_statistics" not in stored and typed("participation", settings["participation"]) < 1:

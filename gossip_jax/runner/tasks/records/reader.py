@@ -63,7 +63,7 @@ class Source:
       field: the fields that hold the text, as `--text-field` names them. Default: detected.
       split: which files of a folder or archive to read. A single file is a training set.
       without: a file or folder that is not read, because it serves another purpose.
-      only_text: whether records must be documents.
+      only_text: whether records must be documents. Their rows are never repaired.
       reader: the version of `Reader`.
       train_split: the name of the dataset's split that is trained on. Default: the usual one.
     """
@@ -84,8 +84,14 @@ class Source:
 
     @property
     def is_literal(self) -> bool:
-        """Whether rows are read as they stand, without repairs, as by `Reader.UNREPAIRED`."""
-        return self.reader <= Reader.UNREPAIRED
+        """Whether rows are read as they stand, as by `Reader.UNREPAIRED` and for `only_text`."""
+        return self.reader <= Reader.UNREPAIRED or self.only_text
+
+    @property
+    def strips_cells(self) -> bool:
+        """Whether the spaces around the cells of a padded CSV file are dropped."""
+        last_padded_reader = Reader.PIECEWISE if self.only_text else Reader.PADDED
+        return self.reader > last_padded_reader
 
 
 @dataclasses.dataclass
@@ -256,7 +262,7 @@ def _open(
         )
         is_delimited = has_fields and not is_json and not head.lstrip().startswith(("{", "[", '"'))
         if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_json_or_text:
-            rows = delimited.records(pieces, name, known_fields, strips=source.reader > Reader.PADDED)
+            rows = delimited.records(pieces, name, known_fields, strips=source.strips_cells)
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
             if should_repair:
@@ -270,7 +276,7 @@ def _open(
     if not sample:
         return None, "", iter(())
     format = formats.detect(sample, source.field, source.only_text or source.is_json_or_text)
-    if should_repair and source.field is None and not source.only_text:
+    if should_repair and source.field is None:
         format = formats.with_answer(format, sample)
 
     def convert(place: str, row: object) -> Record | None:

@@ -264,17 +264,13 @@ def read(
 ) -> Iterator[bytes]:
     """Yields the documents of a split as UTF-8, in chunks of whole characters of about 1 MiB.
 
-    Each document starts on a new line, and each record ends with a newline. Rows are never repaired, so
-    any `version` after `Reader.UNREPAIRED` reads like that one. The cells of a padded CSV file
-    therefore keep their spaces, which are part of the text of stored runs. The arguments are those of
+    Each document starts on a new line, and each record ends with a newline. The arguments are those of
     `reader.Source`, and `reading` and the errors are those of `reader.read`.
     """
     pending: list[str] = []
     pending_length = 0
     last_character = "\n"
-    source = reader.Source(
-        path, encoding, field, split, only_text=True, reader=min(version, Reader.UNREPAIRED)
-    )
+    source = reader.Source(path, encoding, field, split, only_text=True, reader=version)
     for record in reader.read(source, reading or Reading()):
         if not isinstance(record, Document):
             raise ValueError(
