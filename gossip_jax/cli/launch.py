@@ -65,9 +65,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = tyro.cli(Options, prog="gossip-jax launch", args=launch_arguments)
     with reported(ValueError, OSError):
         if options.coordinator_only is not None:
-            if options.processes is not None or train_arguments:
+            if options.processes is not None or train_arguments or options.straggler != 1:
                 raise ValueError(
-                    "launch: --coordinator-only starts no training and takes no other flags"
+                    "launch: --coordinator-only starts no training and takes no other flags than "
+                    "--trust-network"
                 )
             # After a scheduler's warning, the processes still need the coordinator to save their run.
             for signal_number in WARNING_SIGNALS:

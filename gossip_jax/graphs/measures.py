@@ -65,7 +65,9 @@ def keeps_sum(graph: Graph, is_whole: bool, may_miss: bool) -> bool:
       may_miss: whether workers may be inactive. If so, the matrices must be symmetric.
     """
     matrices = [(graph.sources, graph.weights)]  # each as its routes' sources and weights
-    # A round whose routes all belong to one turn mixes with the `turn_weights`, so these count too.
+    # A graph has two sets of weights. A round whose routes all belong to one turn mixes with the
+    # `turn_weights`, and any other round with the `weights`. With a single turn, whole rounds are of
+    # the first kind too.
     if not is_whole or graph.num_turns == 1:
         turn_starts = np.flatnonzero(np.diff(graph.turns)) + 1
         sources_by_turn = np.split(graph.sources, turn_starts)

@@ -60,6 +60,7 @@ def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any =
     average = averaging("gossip_pga", global_period, axis_name)
 
     def make_apply(local: optax.GradientTransformation) -> Apply:
+        """Returns the step of `apply_gradients`. Unlike `chained` below, it averages in place."""
         assert average.make_apply is not None
         gossip_then_average = average.make_apply(gossip.join(local))
 
@@ -77,6 +78,7 @@ def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any =
         return apply
 
     def is_due(rounds: Round) -> Array:
+        """Whether the protocol communicates in each round, by gossip or by the global mean."""
         return routes_in_use(rounds).any(axis=1) | (rounds.step % global_period == 0)
 
     chained = optax.chain(gossip, average)

@@ -69,11 +69,12 @@ def candidates(round: Round) -> Edges:
     if round.peer is not None:
         workers = jnp.arange(graph.num_workers, dtype=jnp.int32)
         peers = peer_or_self(round)
-        # The first W edges lead from each worker's peer to the worker, and the other W lead back. Two
-        # workers that picked each other have both edges among the first W, so theirs among the others
-        # lead to themselves.
-        picked = jnp.where(peers[peers] == workers, workers, peers)
-        receiver = jnp.concatenate([workers, picked])
+        # The first W edges lead from each worker's peer to the worker, and the other W lead back. If
+        # two workers picked each other, the first W edges already hold both directions. So that they do
+        # not count twice, their edges back become loops, from each worker to itself.
+        is_mutual = peers[peers] == workers
+        back_receiver = jnp.where(is_mutual, workers, peers)
+        receiver = jnp.concatenate([workers, back_receiver])
         source = jnp.concatenate([peers, workers])
         route = look_up(first_routes(graph), receiver, source)
         # An edge from a worker to itself has no route. Its number E is clipped to a valid index.

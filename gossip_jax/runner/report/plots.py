@@ -116,9 +116,12 @@ def plot(
         omitted[f"they do not record {quantity.label}"] = _rows_not_among(rows, recording_rows)
         if recording_rows:
             rows = recording_rows
-    x_is_measured_time = x == "seconds" if link is None else link.step_seconds is None
+    x_is_measured_time = x == "seconds"
+    if link is not None:  # The estimate behind a link uses the measured time of a step, unless given.
+        x_is_measured_time = link.step_seconds is None
+    y_is_measured_time = "second" in (y or "")  # as in "seconds" and "updates_per_second"
     timing_warnings: list[str] = []
-    if x_is_measured_time or "second" in (y or ""):
+    if x_is_measured_time or y_is_measured_time:
         timed_rows, timing_warnings = _comparable_in_time(rows, link)
         omitted["they trained in groups"] = _rows_not_among(rows, timed_rows)
         rows = timed_rows
@@ -623,8 +626,9 @@ def _panels_of_sizes(
 
     table = curves[0].runs.table
     titles = list(dict.fromkeys(title for row in table.rows for title in titles_of(row)))
-    # If the titles are the whole sizes, the setting on the x axis is no part of a size. It is then the
-    # methods that differ in it, so a line connects different methods.
+    # `table.sizes` holds the full names of the sizes. If no title has lost an entry, the sizes do not
+    # differ in the setting on the x axis, so the methods do, as with two rows of different p. A line
+    # then connects such methods. Otherwise it follows one method through its sizes.
     joins_methods = bool(setting) and titles == table.sizes
     panels = []
     for title in titles:
@@ -817,7 +821,9 @@ def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None)
     low = values.min() - margin
     high = values.max() + margin
     if len(means) and means.min() >= 0 and low <= 0:
-        low = means.min() / 2  # A positive limit also suits a logarithmic scale that a user sets later.
+        low = (
+            means.min() / 2
+        )  # If positive, this also suits a logarithmic scale that a user sets later.
     return Axis(quantity.label, limits=(low, min(high, ceiling)))
 
 

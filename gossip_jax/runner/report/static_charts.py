@@ -82,7 +82,7 @@ class _NotePlace(NamedTuple):
     @property
     def leader(self) -> Outline:
         """The line from the point to the centre of the note."""
-        return Outline([self.point, self.box.p0 + self.box.size / 2])
+        return Outline([self.point, self.box.get_points().mean(axis=0)])
 
 
 def write_png(figure: Figure, path: Path) -> None:
@@ -420,7 +420,7 @@ def _annotate(axes: Axes, panel: Panel) -> None:
 
     for note, points in notes:
         printed = axes.text(0, 0, note, size=_SMALL_FONT_SIZE, transform=axes.transAxes)
-        half_size = printed.get_window_extent().size / 2
+        half_size = np.array(printed.get_window_extent().size) / 2
         printed.remove()
         places: list[_NotePlace] = []
         for gap, point, direction in itertools.product(_NOTE_GAPS, points, _NOTE_DIRECTIONS):
@@ -430,7 +430,7 @@ def _annotate(axes: Axes, panel: Panel) -> None:
         style = {"arrowstyle": "-", "color": "0.4", "linewidth": 0.4, "shrinkA": 0, "shrinkB": 3}
         printed = axes.annotate(
             note,
-            axes.transData.inverted().transform(place.point),
+            tuple(axes.transData.inverted().transform(place.point)),
             xytext=(place.box.p0 + half_size - place.point) / pixels_per_point,
             textcoords="offset points",
             arrowprops=None if place.gap == _NOTE_GAPS[0] else style,

@@ -111,9 +111,9 @@ def expansions(expand: Settings, row: Settings) -> list[Expansion]:
     row replaces the table's list with the same settings.
     """
     row_lists = _parse_expand(row.get("expand", {}))
-    # All entries of a list have the same settings, so the first one stands for the list.
     row_arguments = _flatten_arguments({name: _arguments_of(row, name) for name in ARGUMENTS})
     set_by_row = {*row, *row_arguments}
+    # All entries of a list have the same settings, so the first one stands for the list.
     for entries in row_lists:
         set_by_row.update(entries[0].settings)
 
@@ -152,8 +152,9 @@ def values_of(lists: Sequence[Expansion], entries: Sequence[Entry]) -> Values:
 def placed(row: Row, lists: Sequence[Expansion], entries: Sequence[Entry]) -> Row:
     """Returns a row with the variant and the size that one entry of each of its lists gives it.
 
-    The size is added to those that the row has: entries that do not affect a row all lead to that same
-    row. A variant's entry counts only if the row uses one of its settings.
+    The size is added to those that the row has already, since one row serves all sizes that differ
+    only in settings which it does not use. A variant's entry counts only if the row uses one of its
+    settings.
     """
     size_entries: list[Entry] = []
     variant_entries: list[Entry] = []
@@ -296,7 +297,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
 
     # Merge the settings, and separate those that are tuned or expanded.
     expanded_values = dict(expanded)
-    merged = with_moved_task({**shared, **row_settings})
+    merged = with_moved_task({**shared, **row_settings})  # upgrades an old name of the fine-tuning task
     protocol = expanded_values.get("protocol", merged.get("protocol"))
     merged |= _protocol_args(protocol, shared, row_settings, place)
     merged = {key: value for key, value in merged.items() if key not in expanded_values}
@@ -316,9 +317,11 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     if isinstance(task, Given):
         settings["task"] = str(task)
         settings["task_object"] = task.value
+    # Paths are relative to the table's file, except for a text file in a table of release 0.2.0.
     settings["task_dir"] = table_directory(settings.get("text_file"), place["task_dir"])
 
-    # Drop the shared settings that no choice reads. Those that the row names itself stay.
+    # Drop the shared settings that no choice reads. Those that the row names itself stay, except
+    # within a coupled entry of `expand`.
     trial_configs = [_resolve_choice(settings, grid, choice) for choice in _structural_choices(grid)]
     unread = set.intersection(*(config.unused for config in trial_configs))
     if trial_configs[0].spec.defaults.get("momentum") == 0:
@@ -350,7 +353,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
         expanded=expanded,
         baseline=row.get("baseline"),
         eval_every=settings.get("eval_every"),
-        once_in_names=once_in_names(dropped),
+        once_in_names=once_in_names(dropped),  # finds the folders that release 0.1.0 named after them
     )
 
 
@@ -559,7 +562,9 @@ def _protocol_args(
     names = (
         info.arguments if info else ProtocolReference(protocol, (), place["task_dir"]).argument_names()
     )
-    if names is None:  # The copy does not name them, so a row's arguments replace the shared ones.
+    # `info` comes from the table's copy in a results folder, and may not list the arguments. A row's
+    # arguments then replace the shared ones.
+    if names is None:
         return {}
     for settings in (shared, row_settings):
         _typed("protocol_args", settings.get("protocol_args", []))  # raises if they are invalid

@@ -132,7 +132,9 @@ def parts(
                 setattr(module, name, False)
         return model, spare_key
 
-    def evaluated(params: PyTree, state: PyTree, frozen: PyTree, key: Array | None = None) -> Any:
+    def model_for_evaluation(
+        params: PyTree, state: PyTree, frozen: PyTree, key: Array | None = None
+    ) -> Any:
         """Returns the model in evaluation mode."""
         if key is None:
             key = jax.random.key(0)
@@ -151,7 +153,8 @@ def parts(
         if not shapes().frozen:
             return initial(make(key))[:2]
         # The frozen values are those of the first model, whatever the key. Values that are drawn from
-        # the same random numbers, such as copies, must then come from the first model too.
+        # the same random numbers, such as a trainable copy of a frozen layer, must then come from the
+        # first model too.
         traced, template = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
         # The leaves are those of the parameters and the state, followed by the frozen ones.
         leaves = list(jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key))
@@ -236,11 +239,11 @@ def parts(
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
         return keywords.call(
-            task_arguments["sample"], evaluated(params, state, frozen, streams_key), key=key
+            task_arguments["sample"], model_for_evaluation(params, state, frozen, streams_key), key=key
         )
 
     def export(params: PyTree, folder: Path, state: PyTree, frozen: PyTree) -> None:
-        task_arguments["export"](evaluated(params, state, frozen), folder)
+        task_arguments["export"](model_for_evaluation(params, state, frozen), folder)
 
     functions: dict[str, Any] = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
     if not arguments.takes_step(loss):  # The trainer does not pass an argument that is already bound.

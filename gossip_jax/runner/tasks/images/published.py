@@ -166,7 +166,9 @@ def _fetch_once(url: str, file: File, control: Control) -> bytes:
         raise _RetryableError(control.trouble) from error
     content = buffer.getvalue()
     if hashlib.sha256(content).hexdigest() != file.sha256:
-        raise _RetryableError("it has another SHA-256 than the published file")
+        control.trouble = "it has another SHA-256 than the published file"
+        progress.info(f"{file.name}: {control.trouble}")
+        raise _RetryableError(control.trouble)
     return content
 
 
@@ -179,7 +181,7 @@ def _require_success(response: requests.Response) -> None:
     """Raises an error if a server has refused a request.
 
     Raises:
-      OSError: the refusal is permanent, or the server asks for a long pause, so there is no retry.
+      OSError: the refusal is permanent, or the server asks to wait over a second. Neither is retried.
       requests.HTTPError: a retry may succeed.
     """
     status = response.status_code

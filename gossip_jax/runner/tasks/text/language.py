@@ -43,8 +43,8 @@ NUM_PARTS = 10
 """A text has this many parts of equal length, which serve as classes for non-IID shards."""
 
 _BLOCK = 32  # windows per block
-# The number of training windows is a multiple of this, so that 1 to 6, 8, 10, 12, 15 or 16 workers get
-# equal shards.
+# If a number of bytes is given, the training windows are cut to a multiple of this, so that 1 to 6, 8,
+# 10, 12, 15 or 16 workers get equal shards.
 _MULTIPLE = 240
 _MAX_SCORED = 256  # windows held out of the text for validation, and for the test
 
@@ -193,7 +193,8 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     # uint8 [used blocks, _BLOCK, context + 1]. A window's last byte is the first of the next window.
     windows = np.lib.stride_tricks.sliding_window_view(content, context + 1, axis=1)[:, ::context]
     indices = np.arange(num_used_blocks * _BLOCK).reshape(num_used_blocks, _BLOCK)
-    # Of every `period` blocks, one is for validation and one for testing.
+    # Of every `period` blocks, one is for validation and one for testing. A whole text may be
+    # large, so it holds out a smaller share if that still fills both sets.
     period = max(num_used_blocks // _MAX_SCORED, 20) if num_bytes is None else 20
     phase = np.arange(num_used_blocks) % period  # the position of each block within its period
     validation_phase = period // 4
