@@ -123,7 +123,7 @@ def step_size(mine: Probes, theirs: Probes, bits: int) -> Float32[Array, "B 1"]:
 
 def encode(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise, bits: int) -> Codes:
     """Returns the second message: the low bits of the quantised entries."""
-    levels = jnp.floor(blocks * jnp.where(step > 0, 1 / step, 0) + noise.dither).astype(jnp.int32)
+    levels = _quantise(blocks, step, noise)
     parts = []
     for shift, width in _fields(bits):
         field = ((levels >> shift) & (2**width - 1)).astype(jnp.uint8)
@@ -135,17 +135,27 @@ def encode(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise, bits: int)
 
 def decode(mine: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -> Blocks:
     """Estimates the other side's blocks minus this side's, from the codes of both."""
-    levels = wrapped(_unpack(theirs, bits) - _unpack(mine, bits), bits)
+    return _dequantise(_unpack(theirs, bits) - _unpack(mine, bits), step, bits)
+
+
+def estimate_difference(mine: Blocks, theirs: Blocks, noise: Noise, bits: int) -> Blocks:
+    """Returns what `decode` gives after both messages. It serves two sides on one device."""
+    step = step_size(probe(mine, noise), probe(theirs, noise), bits)
+    return _dequantise(_quantise(theirs, step, noise) - _quantise(mine, step, noise), step, bits)
+
+
+def _quantise(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise) -> Int32[Array, "B BLOCK"]:
+    """Returns each entry as a whole number of steps, rounded at random."""
+    return jnp.floor(blocks * jnp.where(step > 0, 1 / step, 0) + noise.dither).astype(jnp.int32)
+
+
+def _dequantise(difference: Int32[Array, "B BLOCK"], step: Float32[Array, "B 1"], bits: int) -> Blocks:
+    """Converts a difference of quantised entries to values. Only its lowest `bits` bits count."""
+    levels = wrapped(difference, bits)
     # A difference of exactly half the range has the same low bits as its negative. Both sides take 0
     # for it, so that their estimates stay opposite.
     has_no_sign = levels == -(2 ** (bits - 1))
     return jnp.where(has_no_sign, 0, levels).astype(jnp.float32) * step
-
-
-def estimate_difference(mine: Blocks, theirs: Blocks, noise: Noise, bits: int) -> Blocks:
-    """Returns what `decode` gives after both messages, for two sides that are on one device."""
-    step = step_size(probe(mine, noise), probe(theirs, noise), bits)
-    return decode(encode(mine, step, noise, bits), encode(theirs, step, noise, bits), step, bits)
 
 
 def wrapped(levels: Array, bits: int) -> Array:
