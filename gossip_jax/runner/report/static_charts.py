@@ -431,7 +431,7 @@ def _annotate(axes: Axes, panel: Panel) -> None:
         printed = axes.annotate(
             note,
             tuple(axes.transData.inverted().transform(place.point)),
-            xytext=(place.box.p0 + half_size - place.point) / pixels_per_point,
+            xytext=tuple((place.box.p0 + half_size - place.point) / pixels_per_point),
             textcoords="offset points",
             arrowprops=None if place.gap == _NOTE_GAPS[0] else style,
             ha="center",
