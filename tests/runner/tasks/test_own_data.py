@@ -129,6 +129,21 @@ def test_bytes_beside_fractions_are_refused(of_bytes, of_floats, rng):
         load("a.npz")
 
 
+@pytest.mark.parametrize("divisors", [(1, 255), (255, 1)])
+def test_bytes_cast_to_floats_beside_fractions_are_refused(divisors):
+    train_divisor, test_divisor = divisors
+    save(GREY / train_divisor, x_test=GREY[TEST] / test_divisor)
+    with pytest.raises(ValueError, match="one scale"):
+        load("a.npz")
+
+
+def test_counts_as_floats_keep_their_scale_in_a_split_that_has_only_zeros_and_ones():
+    binary = GREY[TEST] // 128
+    dataset = load(save(GREY.astype(np.float32), x_test=binary.astype(np.float32)))
+    np.testing.assert_array_equal(dataset.train.image, GREY[TRAIN])
+    np.testing.assert_array_equal(dataset.test.image, binary)
+
+
 @pytest.mark.parametrize("dtype", [bool, np.float32])
 def test_binary_pixels_have_one_scale_as_integers_and_in_another_dtype(dtype):
     binary = GREY // 128

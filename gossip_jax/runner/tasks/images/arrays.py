@@ -212,26 +212,38 @@ def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray],
     float_splits = [split for split, array in arrays.items() if array.dtype.kind in "bf"]
     integer_splits = [split for split in arrays if split not in float_splits]
     nonbinary_splits = [split for split in integer_splits if not _in_unit_range(arrays[split])]
-    are_fractions = bool(float_splits) and all(_in_unit_range(arrays[split]) for split in float_splits)
+    unit_splits = [split for split in float_splits if _in_unit_range(arrays[split])]
+    are_fractions = bool(float_splits) and unit_splits == float_splits
     # Integers that are all 0 or 1 already have the scale of the fractions.
     are_integers_binary = bool(integer_splits) and not nonbinary_splits
     scale = 255 if are_fractions and not are_integers_binary else 1
     pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
+    # Bytes that were cast to floats cannot stand beside fractions either.
+    cast_splits = [
+        split for split in float_splits if pixels[split] is not None and split not in unit_splits
+    ]
+    fraction_splits = [split for split in unit_splits if pixels[split] is None]
     if all(array is not None for array in pixels.values()):
         arrays = {split: array for split, array in pixels.items() if array is not None}
         white = 255
     elif are_fractions and nonbinary_splits:
-        raise ValueError(
-            f"the inputs of the {nonbinary_splits[0]} set are integers outside [0, 1], but those "
-            f"of the {float_splits[0]} set are floats in [0, 1]; save all sets as floats on one "
-            f"scale, for example by dividing bytes by 255"
-        )
+        raise _unequal_scales(nonbinary_splits[0], float_splits[0])
+    elif cast_splits and fraction_splits:
+        raise _unequal_scales(cast_splits[0], fraction_splits[0])
     else:
         arrays = {split: _as_finite_floats(split, array) for split, array in arrays.items()}
         white = 1
     if len(shape) == 1:
         shape = _shape_of_flat_inputs(arrays["train"])
     return {split: array.reshape(-1, *shape) for split, array in arrays.items()}, white
+
+
+def _unequal_scales(whole_split: str, fraction_split: str) -> ValueError:
+    return ValueError(
+        f"the inputs of the {whole_split} set are whole numbers outside [0, 1], but those of the "
+        f"{fraction_split} set are floats in [0, 1]; save all sets as floats on one scale, for example "
+        f"by dividing bytes by 255"
+    )
 
 
 def _channels_last(array: np.ndarray) -> np.ndarray:
