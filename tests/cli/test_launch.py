@@ -83,6 +83,14 @@ if trainer:
 """
 
 
+@pytest.mark.parametrize("flags", ["--straggler 2", "--processes 2", "-- --workers 2"])
+def test_a_standalone_coordinator_refuses_the_flags_of_training(flags, capsys):
+    with pytest.raises(SystemExit) as stop:
+        launch.main(["--coordinator-only", "no port", *flags.split()])
+    assert stop.value.code == 2
+    assert "starts no training" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_a_straggler_is_suspended_for_its_share_of_the_time(monkeypatch):
     waits = []
