@@ -52,7 +52,7 @@ _SHARED = "‖"
 _MARKS = {
     _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a non-finite "
     "worker was handled otherwise than the table says.",
-    _AT_EDGE: "at an edge of the grid: a better value may lie beyond.",
+    _AT_EDGE: "a tuned value is at an edge of its grid: a better value may lie beyond.",
     _SOME_DIVERGED: "the other seeds diverged: a worker became NaN or infinite. Means are over the "
     "survivors alone, which flatters the row.",
     _IDENTICAL: "the seeds gave identical runs, so there is no spread and no interval.",
@@ -103,6 +103,23 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
         "low": mean - half_width,
         "high": mean + half_width,
     }
+
+
+def close_rivals(leader: RowRuns, others: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
+    """Returns the other rows that the runs do not separate from the row with the best mean.
+
+    The leader is separated from a row if their printed scores differ, and the paired 95% interval of
+    their difference excludes 0.
+    """
+    of = leader.main_score
+    rivals: list[RowRuns] = []
+    for runs in others:
+        lead = paired(leader, runs, of)
+        is_significant = lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0
+        is_visible = score_text(runs, of, metric) != score_text(leader, of, metric)
+        if not (is_significant and is_visible):
+            rivals.append(runs)
+    return rivals
 
 
 def _scores_by_seed(runs: RowRuns, of: str) -> dict[int, float]:
@@ -193,18 +210,33 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
         marks = _marks(runs, edited_labels)
         if not runs.is_as_planned:
             marks += _PROVISIONAL
+        if runs.survivors and _at_edge(runs):
+            marks += _AT_EDGE
         if runs.survivors and runs.diverged_seeds:
             marks += f" ({_seed_count_text(len(runs.survivors), len(runs.diverged_seeds))})"
         cells.append((runs.row, score_text(runs, of, metric) + marks))
     best: set[tuple[str, str]] = set()
-    for size, compared in of_each_size(rows).items():
-        best.update((runs.row.method, size) for runs in _best(compared, metric))
+    rows_by_size = of_each_size(rows)
+    undecided_sizes: list[str] = []
+    for size, compared in rows_by_size.items():
+        ranked = [runs for runs in compared if not runs.diverged_seeds]
+        leaders = _best(ranked, metric)
+        best.update((runs.row.method, size) for runs in leaders)
+        if leaders:
+            others = [runs for runs in ranked if runs is not leaders[0]]
+            if close_rivals(leaders[0], others, metric):
+                undecided_sizes.append(size)
     note = (
         f"Test {_with_unit(table.metric)} ({SCORES[of]}) after the last step: mean ± standard "
         f"deviation over {labels.seeds_in_words(rows)}. Bold: the best mean at each size, among the "
-        f"methods of which no seed diverged.{optimizer_warning(rows)}"
+        "methods of which no seed diverged."
     )
-    return _methods_by_sizes(table, title, cells, note, best)
+    if undecided_sizes:
+        sizes = (
+            "any size" if len(undecided_sizes) == len(rows_by_size) else " or at ".join(undecided_sizes)
+        )
+        note += f" Paired 95% intervals do not separate the best mean from all others at {sizes}."
+    return _methods_by_sizes(table, title, cells, note + optimizer_warning(rows), best)
 
 
 def metric_for_scores(rows: Sequence[RowRuns]) -> Metric:
@@ -240,8 +272,8 @@ def _decimals_for(magnitude: float, digits: int) -> int:
 
 
 def _best(rows: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
-    """Returns the rows without a diverged seed whose mean, as it is printed, is the best."""
-    means = [(runs, runs.scores(runs.main_score).mean()) for runs in rows if not runs.diverged_seeds]
+    """Returns the rows whose mean, as it is printed, is the best."""
+    means = [(runs, runs.scores(runs.main_score).mean()) for runs in rows]
     finite = [(runs, mean) for runs, mean in means if math.isfinite(mean)]
     best = metric.in_report(metric.best((mean for _, mean in finite), default=math.nan))
     return [runs for runs, mean in finite if metric.in_report(mean) == best]

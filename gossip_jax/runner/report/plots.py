@@ -159,7 +159,10 @@ def plot(
         if absent
     ]
     warnings.extend(timing_warnings)
-    remarks = [*warnings, *_remarks_on_hidden_rows(curves, y_axis)]
+    remarks = list(warnings)
+    if not all(len(curve.x) for curve in curves):
+        remarks.append("A horizontal line is the final value of a row that has no place on the x axis")
+    remarks.extend(_remarks_on_hidden_rows(curves, y_axis))
     if link is not None:
         computing_text = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
         remarks.append(

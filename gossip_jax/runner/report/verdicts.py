@@ -55,8 +55,7 @@ def _listed(names: Sequence[str]) -> str:
 def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str, metric: Metric) -> str:
     """Returns the sentences on the row with the best mean. `names` holds each row's name by its label.
 
-    That row is called the best only if its printed score differs from every other row's, its paired
-    intervals exclude 0, and none of its seeds is missing.
+    That row is called the best only if it has no close rivals, and none of its seeds is missing.
     """
     of = rows[0].main_score
     leader = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
@@ -64,13 +63,7 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str, metri
         return f"No row has a finite test {metric.label} with all its seeds."
     score = comparison.score_text(leader, of, metric)
     others = [runs for runs in rows if runs is not leader]
-    close_rivals: list[str] = []
-    for runs in others:
-        lead = comparison.paired(leader, runs, of)
-        is_significant = lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0
-        is_visible = comparison.score_text(runs, of, metric) != score
-        if not (is_significant and is_visible):
-            close_rivals.append(names[runs.row.label])
+    close_rivals = [names[runs.row.label] for runs in comparison.close_rivals(leader, others, metric)]
     if metric.is_share:
         score += "%"
     volume = plotted_volume([leader])

@@ -262,6 +262,11 @@ def test_against_bytes_has_a_line_for_each_method_whose_points_say_their_p(found
     assert series["All-reduce SGD"].y == (97.015,)
 
 
+def test_a_caption_explains_horizontal_lines_if_there_are_any(seeded):
+    assert "horizontal line" in plot(seeded, "p").caption  # All-reduce has no p.
+    assert "horizontal line" not in plot(seeded).caption
+
+
 def test_a_scheduled_or_controlled_p_is_a_point_of_its_own_and_has_no_place_among_numbers(tmp_path):
     varying = ("C.p = '1/4,1/64@30%'", "D = { p = 0.125, target_distance = 1.0 }")
     rows = rows_of(tmp_path, "A.p = 0.5", "B.p = 0.25", *varying)

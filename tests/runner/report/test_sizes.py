@@ -100,11 +100,12 @@ def test_a_rows_own_expand_makes_methods_and_an_unused_setting_shares_runs(tmp_p
 def test_the_main_table_has_methods_down_and_sizes_across_with_the_best_in_bold(report):
     scores = report.latex["study"]
     assert scores.header == ("method", "small", "large")
-    assert scores.lines[0] == ("Ring", "1.00e-03 ± 1.00e-04", "1.00e-14 ± 1.00e-15")
+    assert scores.lines[0] == ("Ring", "1.00e-03 ± 1.00e-04", "1.00e-14 ± 1.00e-15‡")
     assert scores.bold == {(1, 1), (0, 2)}
-    assert "**1.00e-14 ± 1.00e-15**" in report.pages["REPORT"].text
-    assert "<b>1.00e-14 ± 1.00e-15</b>" in scores.html()
-    assert "<strong>1.00e-14 ± 1.00e-15</strong>" in html_page.render(report)
+    assert "separate" not in scores.note
+    assert "**1.00e-14 ± 1.00e-15‡**" in report.pages["REPORT"].text
+    assert "<b>1.00e-14 ± 1.00e-15‡</b>" in scores.html()
+    assert "<strong>1.00e-14 ± 1.00e-15‡</strong>" in html_page.render(report)
     assert r"{\bfseries\boldmath $1.00{\cdot}10^{-14}$ $\pm$" in scores.latex()
     assert report.latex["study-tuned"].lines == (("Ring", "0.2", "0.4‡"), ("Complete", "0.2", "0.4‡"))
 
@@ -136,6 +137,19 @@ def test_a_lead_that_the_table_cannot_show_makes_no_row_the_best(tmp_path):
             write_descent(tmp_path, table, row, 0.5 + 0.01 * seed + gap * (row.method == "Ring"), seed)
     _, small, *_ = build(Results(tmp_path, [table])).pages["REPORT"].parts
     assert "do not separate it from Ring" in small
+
+
+@pytest.mark.parametrize(("small_gap", "named"), [(0.2, "at large."), (0.001, "at any size.")])
+def test_the_main_table_names_the_sizes_at_which_a_lead_is_not_significant(small_gap, named, tmp_path):
+    table = study(METHODS, SIZES)
+    gaps = {"Ring, small": small_gap, "Ring, large": 0.001}
+    for row in table.rows:
+        sign = 1 if row.method == "Ring" else -1
+        for seed, noise in enumerate((-0.01, 0.0, 0.01)):
+            write_descent(tmp_path, table, row, 0.5 + sign * noise + gaps.get(row.short_label, 0), seed)
+    (grid,) = comparison.by_size(Results(tmp_path, [table]), table, None).values()
+    assert grid.bold == {(1, 1), (1, 2)}
+    assert grid.note.endswith(named)
 
 
 def test_a_method_with_a_diverged_seed_is_not_bold(tmp_path):
