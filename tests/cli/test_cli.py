@@ -90,7 +90,7 @@ def test_a_path_is_printed_verbatim(name, run_train, tmp_path):
 def test_a_diverged_run_is_reported(run_train, tmp_path):
     code, shown, _ = run_train("--learning-rate", "1e30", "--on-nan", "continue", "--out", "out")
     assert code == 0
-    assert "worker 3 is NaN or infinite since epoch 1" in shown
+    assert "worker 0 and 3 more are NaN or infinite since epoch 1" in shown
     assert "training diverged" in shown
     assert (
         json.loads((tmp_path / "out" / "result.json").read_text())["result"]["consensus_distance"]

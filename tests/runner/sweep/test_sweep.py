@@ -595,7 +595,7 @@ def test_a_run_that_diverged_has_no_record_and_the_others_finish(tmp_path):
 
 def test_a_run_that_continued_after_diverging_records_that(tmp_path):
     (run,) = runs(DIVERGING, on_nan="continue")
-    assert "is NaN or infinite since epoch 1" in finish([run], tmp_path)
+    assert finish([run], tmp_path).count("NaN or infinite since epoch 1") == 1  # for all workers
     assert "nan" in outcome_of(run, tmp_path)
     assert read(run, tmp_path).settings["on_nan"] == "continue"
     (stopped,) = runs(DIVERGING)  # which the report marks

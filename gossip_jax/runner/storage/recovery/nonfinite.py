@@ -109,10 +109,14 @@ def _recover_run(journal: Journal, after: Progress, began: Position) -> Progress
         replay = _Replay(journal, before, is_unsaved, step)
         return replay.run(diverged)._replace(diverged=False)
     reported_workers = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
-    for worker in sorted(set(diverged) - reported_workers):
+    new_workers = sorted(set(diverged) - reported_workers)
+    for worker in new_workers:
         # There is no replay to find the step, so the last one is recorded.
         journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
-        _log_for_run(journal, f"worker {worker} is NaN or infinite since epoch {epoch}")
+    if new_workers:
+        first, *others = new_workers
+        subject = f"worker {first} and {len(others):,} more are" if others else f"worker {first} is"
+        _log_for_run(journal, f"{subject} NaN or infinite since epoch {epoch}")
     return after._replace(diverged=bool(diverged))
 
 
