@@ -53,8 +53,8 @@ _MARKS = {
     _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a non-finite "
     "worker was handled otherwise than the table says.",
     _AT_EDGE: "a tuned value is at an edge of its grid: a better value may lie beyond.",
-    _SOME_DIVERGED: "the other seeds diverged: a worker became NaN or infinite. Means are over the "
-    "survivors alone, which flatters the row.",
+    _SOME_DIVERGED: "only so many seeds survived; in the others, a worker became NaN or infinite. A "
+    "mean over the survivors alone flatters the row.",
     _IDENTICAL: "the seeds gave identical runs, so there is no spread and no interval.",
     _SHARED: "the same runs stand for several sizes, since the row sets an expanded setting itself or "
     "does not use it.",
@@ -216,8 +216,8 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
             marks += f" ({_seed_count_text(len(runs.survivors), len(runs.diverged_seeds))})"
         cells.append((runs.row, score_text(runs, of, metric) + marks))
     best: set[tuple[str, str]] = set()
-    rows_by_size = of_each_size(rows)
     undecided_sizes: list[str] = []
+    rows_by_size = of_each_size(rows)
     for size, compared in rows_by_size.items():
         ranked = [runs for runs in compared if not runs.diverged_seeds]
         leaders = _best(ranked, metric)
@@ -226,16 +226,24 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
             others = [runs for runs in ranked if runs is not leaders[0]]
             if close_rivals(leaders[0], others, metric):
                 undecided_sizes.append(size)
+
+    has_one_seed = labels.number_of_seeds(rows) == "1"
+    seeds = labels.seeds_in_words(rows)
+    statistic = f", with {seeds}" if has_one_seed else f": mean ± standard deviation over {seeds}"
     note = (
-        f"Test {_with_unit(table.metric)} ({SCORES[of]}) after the last step: mean ± standard "
-        f"deviation over {labels.seeds_in_words(rows)}. Bold: the best mean at each size, among the "
-        "methods of which no seed diverged."
+        f"Test {_with_unit(table.metric)} ({SCORES[of]}) after the last step{statistic}. Bold: the "
+        "best at each size, among the methods of which no seed diverged."
     )
-    if undecided_sizes:
-        sizes = (
-            "any size" if len(undecided_sizes) == len(rows_by_size) else " or at ".join(undecided_sizes)
-        )
+    if undecided_sizes and has_one_seed:
+        note += " One seed cannot show that a lead is significant."
+    elif undecided_sizes:
+        are_all_undecided = len(undecided_sizes) == len(rows_by_size)
+        sizes = "any size" if are_all_undecided else " or at ".join(undecided_sizes)
         note += f" Paired 95% intervals do not separate the best mean from all others at {sizes}."
+    shown_labels = {row.label for row, _ in cells}
+    absent_rows = [row for row in table.rows if row.label not in shown_labels]
+    if absent_rows:
+        note += f" Not run at this length: {labels.listed(table, absent_rows)}."
     return _methods_by_sizes(table, title, cells, note + optimizer_warning(rows), best)
 
 
@@ -462,9 +470,9 @@ def details(rows: Sequence[RowRuns]) -> Grid:
     lines = tuple(tuple(cells(runs).values()) for runs in rows)
     note = (
         f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
-        "Mean worker: the average of their scores. Range: over all workers of all runs. Distance: the "
-        "consensus distance √(mean ‖θ_i − θ̄‖²) at the end. MB sent: by a worker, on average. Steps/s "
-        "depend on the machine and its load, so they do not compare rows."
+        "Mean worker: the average of their scores. Range: from the worst to the best worker of all "
+        "runs. Distance: the consensus distance √(mean ‖θ_i − θ̄‖²) at the end. MB sent: by a worker, "
+        "on average. Steps/s depend on the machine and its load, so they do not compare rows."
     )
     if len(byte_counts) > 1:
         note += _VOLUMES_NOTE
@@ -501,12 +509,15 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
     metric = _with_one_format(table.metric, magnitudes, digits=3)
 
     lines: list[tuple[str, ...]] = []
+    significant_cells: set[tuple[int, int]] = set()
     for (runs, baseline), comparisons in zip(pairs, all_comparisons, strict=True):
         count = _seed_count_text(int(comparisons[0]["n"]), int(comparisons[0]["diverged"]))
         if runs.has_identical_seeds and baseline.has_identical_seeds:
             count += _IDENTICAL
         line = [runs.row.short_label, baseline.row.short_label if has_several_baselines else "", count]
         for numbers in comparisons:
+            if numbers["low"] > 0 or numbers["high"] < 0:
+                significant_cells.add((len(lines), len(line)))
             line.append(metric.difference(numbers["difference"]) if numbers["n"] else _DIVERGED)
             if math.isfinite(numbers["low"]):
                 line.append(
@@ -520,12 +531,13 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
     unit = " in percentage points" if metric.is_share else ""
     note = (
         f"Test {metric.label}: the difference from {baselines}{unit}, paired by seed, with the "
-        f"confidence interval of its mean (Student's t). A difference is significant if its interval "
-        f"excludes 0. The intervals are not corrected for multiple comparisons."
+        f"confidence interval of its mean (Student's t). Bold: the difference is significant, since "
+        f"its interval excludes 0. The intervals are not corrected for multiple comparisons."
     )
     note += optimizer_warning(rows) + _footnotes([line[1:] for line in lines])  # two columns are labels
     title = f"{table.title}; against {baselines}"
-    return Grid(title, tuple(header), tuple(lines), note).without_empty_columns()
+    grid = Grid(title, tuple(header), tuple(lines), note, bold=frozenset(significant_cells))
+    return grid.without_empty_columns()
 
 
 def choices(rows: Sequence[RowRuns]) -> Grid:

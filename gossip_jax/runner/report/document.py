@@ -97,6 +97,11 @@ class Heatmaps(NamedTuple):
 
     counts: dict[str, list[list[int]]]
 
+    @property
+    def arrays(self) -> dict[str, np.ndarray]:
+        """The counts as arrays."""
+        return {title: np.array(counts) for title, counts in self.counts.items()}
+
 
 class Figure(NamedTuple):
     """A chart in a report."""

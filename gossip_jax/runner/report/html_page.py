@@ -15,6 +15,7 @@ from plotly.offline import get_plotlyjs
 
 from gossip_jax.runner.report import document as plain
 from gossip_jax.runner.report.document import Axis, Chart, Document, Heatmaps, Series
+from gossip_jax.runner.storage.pictures import colour_scale_ends
 from gossip_jax.runner.util import escaping, strict_json
 
 _LEGEND_WIDTH = 70  # characters
@@ -98,10 +99,8 @@ def render(document: Document) -> str:
 def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
     """Returns a figure for each panel, as the JSON that plotly.js takes."""
     if isinstance(chart, Heatmaps):
-        max_count = max(
-            max(worker_counts) for counts in chart.counts.values() for worker_counts in counts
-        )
-        return [_heatmap(title, counts, max_count) for title, counts in chart.counts.items()]
+        scale_ends = colour_scale_ends(chart.arrays)
+        return [_heatmap(title, counts, scale_ends[title]) for title, counts in chart.counts.items()]
     figures = []
     for panel in chart.panels:
         traces: list[dict[str, Any]] = []

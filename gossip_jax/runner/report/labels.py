@@ -211,20 +211,38 @@ def listed(table: Table, rows: Iterable[Row]) -> str:
     return "; ".join(names)
 
 
-def incidents(rows: Sequence[RowRuns]) -> tuple[str, ...]:
-    """Returns remarks for a legend's entry, if runs diverged, ended early or were identical."""
+def incidents(rows: Sequence[RowRuns], setting: str = "") -> tuple[str, ...]:
+    """Returns remarks for a legend's entry, if runs diverged, ended early or were identical.
+
+    If the rows are single runs at several values of a `setting`, the values that diverged are named.
+    """
     counts = {
         "diverged": sum(len(runs.diverged_seeds) for runs in rows),
         "ended early": sum(runs.num_ended_early for runs in rows),
     }
     total = sum(runs.num_runs for runs in rows)
+    is_run_for_each_value = bool(setting) and total == len(rows) > 1
     remarks: list[str] = []
     for incident, count in counts.items():
-        if count:
+        if count and incident == "diverged" and is_run_for_each_value:
+            values = [runs.settings[setting] for runs in rows if runs.diverged_seeds]
+            remarks.append(
+                f"diverged at {' and '.join(value_text(setting, value) for value in values)}"
+            )
+        elif count:
             remarks.append(f"{count} of {total} {incident}" if total > 1 else incident)
     if any(runs.has_identical_seeds for runs in rows):
         remarks.append("identical seeds")
     return tuple(remarks)
+
+
+def value_text(setting: str, value: Any) -> str:
+    """Formats a value of a setting that is on an axis."""
+    if not is_number(value):
+        return str(value)
+    if setting == "p":
+        return fraction(value)
+    return f"{value:,}" if setting == "parameters" else f"{value:g}"
 
 
 def abbreviations(table: Table) -> dict[str, str]:

@@ -9,6 +9,7 @@ from gossip_jax.runner.report import html_page, lines, static_charts
 from gossip_jax.runner.report.build import build, build_any
 from gossip_jax.runner.report.document import FIRST_PAGE, GENERAL_TITLE, Document, figure_path
 from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.sweep.table import slug
 from gossip_jax.runner.util import escaping, ownership
 from gossip_jax.runner.util.flag_names import either, flag
 
@@ -58,7 +59,10 @@ def write_markdown(document: Document, directory: Path) -> Path:
         if existing_lines and existing_lines[0] not in (b"", f"# {GENERAL_TITLE}".encode()):
             directory /= "general"
     figures = {directory / figure_path(name): figure for name, figure in document.figures.items()}
-    texts = {directory / f"tables/{name}.tex": grid.latex() for name, grid in document.latex.items()}
+    texts = {
+        directory / f"tables/{name}.tex": grid.latex(slug(name))
+        for name, grid in document.latex.items()
+    }
     texts |= {directory / f"{name}.md": page.text for name, page in document.pages.items()}
     for pattern in (figure_path("*"), "tables/*.tex", "*.md", "studies/*.md"):
         for path in sorted(set(directory.glob(pattern)) - {*figures, *texts}):

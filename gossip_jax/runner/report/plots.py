@@ -20,7 +20,6 @@ from gossip_jax.runner.report.results import SCORES, RowRuns, grouped, is_number
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.table import Row, name_of
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.util.text_tables import fraction
 
 Band = Literal["seeds", "interval", "workers"]
 Scale = Literal["linear", "log"]
@@ -34,6 +33,7 @@ _LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide ran
 _MODEL_SETTINGS = ("model", "width", "context", "layers", "features", "task_args")
 _MAX_TICKS = 9  # the number of tick labels that fit side by side
 _ROUNDING = 1e-4  # a consensus distance below this may be rounding error
+_ONE_DECADE = 10
 _TWO_DECADES = 100
 _MARGIN = 0.07  # above and below the data, as a share of their range
 # A score is an outlier if its gap to the better rows exceeds their range by this factor.
@@ -145,7 +145,8 @@ def plot(
         note += ", cut at the lowest seed"
 
     # Arrange the curves in panels.
-    y_axis = _y_axis(curves, quantity, yscale)
+    # Tuning compares the best scores, which a few poor ones would crowd at the end of a linear axis.
+    y_axis = _y_axis(curves, quantity, yscale, log_ratio=_ONE_DECADE if is_tuned else _TWO_DECADES)
     free = _free_settings(curves, setting, is_points)
     if table.sizes:
         panels = _panels_of_sizes(curves, setting, free, in_panels)
@@ -440,19 +441,13 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
 
 def _setting_ticks(name: str, numbers: Sequence[float], is_log: bool) -> tuple[tuple[float, str], ...]:
     """Returns ticks at a setting's sorted values. Of two that would collide, the shorter text stays."""
-
-    def text_of(number: Any) -> str:
-        if name == "p":
-            return fraction(number)
-        return f"{number:,}" if name == "parameters" else f"{number:g}"
-
     scaled = math.log if is_log else float
     min_gap = (scaled(numbers[-1]) - scaled(numbers[0])) / _MAX_TICKS
     places: list[float] = []
-    for number in sorted(numbers, key=lambda number: len(text_of(number))):
+    for number in sorted(numbers, key=lambda number: len(labels.value_text(name, number))):
         if all(abs(scaled(number) - scaled(place)) >= min_gap for place in places):
             places.append(number)
-    return tuple((place, text_of(place)) for place in sorted(places))
+    return tuple((place, labels.value_text(name, place)) for place in sorted(places))
 
 
 _Point = list[tuple[Record, dict[str, Any]]]
@@ -698,7 +693,8 @@ def _series(
     for line, rows, name in zip(lines, rows_of_lines, names, strict=True):
         styles = labels.styles(table, free if len(rows) > 1 else (), in_panels)
         style = styles[rows[0].row.label]
-        remarks = labels.incidents([curve.runs for curve in line])
+        tuned_setting = setting if len(rows) == 1 else ""  # Only a tuned row has several points.
+        remarks = labels.incidents([curve.runs for curve in line], tuned_setting)
         if any(curve.runs.survivors and not np.isfinite(curve.y[0, -1]) for curve in line):
             has_values = any(np.isfinite(curve.y[0]).any() for curve in line)
             remarks += (PARTLY_SHOWN if has_values else "not finite",)
@@ -786,11 +782,13 @@ def _band_note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> 
     return f"{mean}; {shapes}: {meanings[band or 'seeds']}"
 
 
-def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None) -> Axis:
+def _y_axis(
+    curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None, log_ratio: float
+) -> Axis:
     """Returns the y axis, with limits that fit the curves.
 
-    By default, it is logarithmic for a consensus distance, and for values that span over two decades,
-    unless they are accuracies or some are negative.
+    By default, it is logarithmic for a consensus distance, and if the largest value exceeds
+    `log_ratio` times the smallest, unless the values are accuracies or some are negative.
 
     A row that has blown up does not count, unless all have.
 
@@ -809,7 +807,7 @@ def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None)
         raise ValueError(f"a logarithmic axis needs positive values, and the {quantity.label} has none")
     if yscale is None and len(positive) and means.min() >= 0:
         is_accuracy = metric is not None and metric.is_share and metric.is_higher_better
-        is_wide = positive.max() > _TWO_DECADES * positive.min() and not is_accuracy
+        is_wide = positive.max() > log_ratio * positive.min() and not is_accuracy
         yscale = "log" if is_wide or is_distance else "linear"
     if yscale == "log":
         low, high = _log_limits(curves, _above_rounding(positive) if is_distance else positive)

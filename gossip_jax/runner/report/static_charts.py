@@ -122,7 +122,8 @@ def encoded(drawn: matplotlib.figure.Figure, format: str, **options: Any) -> byt
 def draw(figure: Figure) -> matplotlib.figure.Figure:
     """Returns the matplotlib figure."""
     if isinstance(figure.chart, Heatmaps):
-        return plot_shards({title: np.array(counts) for title, counts in figure.chart.counts.items()})
+        width = _COLUMN_WIDTH if len(figure.chart.counts) == 1 else _PAGE_WIDTH
+        return plot_shards(figure.chart.arrays, (width, _PANEL_HEIGHT))
     return _draw_chart(figure.chart, figure.source)
 
 

@@ -76,7 +76,9 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str, metri
         return text
     scope_phrase = f"Among {_scope(rows, size)},"
     if close_rivals:
-        doubt = f"these runs do not separate it from {_listed(close_rivals)}"
+        are_all_close = len(close_rivals) == len(others) > 1
+        rivals = "any other" if are_all_close else _listed(close_rivals)
+        doubt = f"these runs do not separate it from {rivals}"
         return f"{text} {scope_phrase} none has a better mean, but {doubt}."
     if leader.missing_seeds:  # Such a seed may have diverged, of which earlier releases left no note.
         return f"{text} {scope_phrase} none has a better mean, but some of its seeds are missing."

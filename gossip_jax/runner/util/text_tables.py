@@ -45,7 +45,8 @@ class Grid:
         has_text = [any(column) for column in zip(*self.lines, strict=True)]
         header = tuple(itertools.compress(self.header, has_text))
         lines = tuple(tuple(itertools.compress(line, has_text)) for line in self.lines)
-        return dataclasses.replace(self, header=header, lines=lines)
+        bold = frozenset((line, sum(has_text[:column])) for line, column in self.bold)
+        return dataclasses.replace(self, header=header, lines=lines, bold=bold)
 
     def markdown(self) -> str:
         """Returns a GitHub-flavoured table, followed by the note."""
@@ -85,8 +86,11 @@ class Grid:
             f"<tbody>{body}</tbody></table><p><small>{escape(self.note)}</small></p>"
         )
 
-    def latex(self) -> str:
-        """Returns a LaTeX table in the style of booktabs. A wide one spans both columns of a page."""
+    def latex(self, key: str) -> str:
+        r"""Returns a LaTeX table in the style of booktabs. A wide one spans both columns of a page.
+
+        `\ref{tab:KEY}` refers to it. The key must have no character that is special in LaTeX.
+        """
         header = " & ".join(map(escaping.latex, self.header)) + r" \\"
         lines = []
         for number, (label, *values) in enumerate(self.lines):
@@ -104,6 +108,7 @@ class Grid:
                 rf"\begin{{{environment}}}",
                 r"\centering",
                 rf"\caption{{{escaping.latex(self.title)}. {escaping.latex(self.note)}}}",
+                rf"\label{{tab:{key}}}",
                 r"\smallskip",
                 r"\providecommand{\resizebox}[3]{#3}",
                 r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",

@@ -113,3 +113,16 @@ def test_plotly_gets_valid_figures_with_the_same_values():
     assert figure.layout.xaxis.range == pytest.approx((-0.1, 2.1), 1e-4)
     (heatmap,) = html_page.plotly_figures(Heatmaps({"W = 2": [[1, 2, 3], [4, 5, 6]]}))
     assert go.Figure(heatmap).data[0].zmax == 6
+
+
+@pytest.mark.parametrize(("workers", "width"), [((4,), 3.3), ((4, 4, 192), 6.8)])
+def test_shards_fit_a_paper_and_share_a_colour_scale_only_among_as_many_workers(workers, width):
+    largest = (150, 100, 4)
+    counts = {f"panel {n}": [[largest[n], 0]] * size for n, size in enumerate(workers)}
+    expected = [150, 150, 4][: len(workers)]
+    drawn = static_charts.draw(Figure(Heatmaps(counts), "caption"))
+    assert drawn.get_figwidth() == width
+    assert [image.get_clim()[1] for axes in drawn.axes for image in axes.images] == expected
+    assert [
+        panel["data"][0]["zmax"] for panel in html_page.plotly_figures(Heatmaps(counts))
+    ] == expected

@@ -144,12 +144,12 @@ def test_every_cell_of_markdown_and_latex_is_in_its_column(found):
     columns = len(grid.header)
     for line in grid.markdown().splitlines()[: len(grid.lines) + 2]:
         assert line.count("|") == columns + 1
-    body = grid.latex().split(r"\midrule")[1].split(r"\bottomrule")[0].strip().splitlines()
+    body = grid.latex("key").split(r"\midrule")[1].split(r"\bottomrule")[0].strip().splitlines()
     assert len(body) == len(grid.lines)
     for line in body:
         assert len(re.findall(r"(?<!\\)&", line)) == columns - 1
         assert not re.search(r"(?<!\\)[%#_]", line)
-    assert grid.latex().isascii()
+    assert grid.latex("key").isascii()
 
 
 @pytest.mark.parametrize("width", [50, 60, 63, 72, 80, 200])

@@ -49,7 +49,7 @@ def test_a_mean_over_survivors_says_so(results):
     summary = comparison.summaries(results, *results.tables)[None]
     for grid in (summary, comparison.details(rows), comparison.against_baseline(rows)):
         assert "2 of 3§" in grid.lines[-1]
-        assert "§ the other seeds diverged" in grid.markdown()
+        assert "§ only so many seeds survived" in grid.markdown()
     assert "81.10 ± 1.41" in summary.lines[-1]
     (found,) = (line for line in lines.differences(results) if line["of"] == "rank0")
     assert (found["n"], found["diverged"], found["difference"]) == (2, 1, pytest.approx(0.305))

@@ -106,7 +106,8 @@ def test_the_main_table_has_methods_down_and_sizes_across_with_the_best_in_bold(
     assert "**1.00e-14 ± 1.00e-15‡**" in report.pages["REPORT"].text
     assert "<b>1.00e-14 ± 1.00e-15‡</b>" in scores.html()
     assert "<strong>1.00e-14 ± 1.00e-15‡</strong>" in html_page.render(report)
-    assert r"{\bfseries\boldmath $1.00{\cdot}10^{-14}$ $\pm$" in scores.latex()
+    assert r"{\bfseries\boldmath $1.00{\cdot}10^{-14}$ $\pm$" in scores.latex("study")
+    assert r"\label{tab:study}" in scores.latex("study")
     assert report.latex["study-tuned"].lines == (("Ring", "0.2", "0.4‡"), ("Complete", "0.2", "0.4‡"))
 
 
@@ -150,6 +151,38 @@ def test_the_main_table_names_the_sizes_at_which_a_lead_is_not_significant(small
     (grid,) = comparison.by_size(Results(tmp_path, [table]), table, None).values()
     assert grid.bold == {(1, 1), (1, 2)}
     assert grid.note.endswith(named)
+
+
+def test_an_unfinished_table_names_its_missing_rows_and_claims_no_spread(tmp_path):
+    table = study(METHODS | {"Star": "protocol = 'dpsgd', graph = 'star'"}, SIZES)
+    for row, last in zip(table.rows[:3], (0.1, 0.2, 0.3), strict=True):
+        write_descent(tmp_path, table, row, last)
+    (grid,) = comparison.by_size(Results(tmp_path, [table]), table, None).values()
+    assert grid.note.endswith(": Complete, large; Star.")
+    assert "±" not in grid.note
+    assert "interval" not in grid.note
+
+
+def test_a_significant_difference_from_the_baseline_is_bold(tmp_path):
+    table = dataclasses.replace(study(METHODS, SIZES), baseline="Complete")
+    for row in table.rows:
+        sign = 1 if row.method == "Ring" else -1
+        gap = 0.2 if row.short_label == "Ring, large" else 0
+        for seed, noise in enumerate((-0.01, 0.0, 0.01)):
+            write_descent(tmp_path, table, row, 0.5 + sign * noise + gap, seed)
+    grid = comparison.against_baseline(Results(tmp_path, [table]).of(table))
+    bold = {(grid.lines[line][0], grid.header[column]) for line, column in grid.bold}
+    assert bold == {("Ring, large", "mean worker"), ("Ring, large", "mean replica")}
+
+
+def test_a_figure_of_tuning_names_the_rates_that_diverged_and_spreads_the_best_scores(tmp_path):
+    table = study({"Ring": METHODS["Ring"]}, SIZES[:1], "learning_rate = [0.1, 0.2, 0.4, 0.8]")
+    (row,) = table.rows
+    for choice, last in zip(row.choices, (0.5, 0.02, 1, 1), strict=True):
+        write_descent(tmp_path, table, row.at(choice), last, diverged=last == 1)
+    chart = plot(Results(tmp_path, [table]).of(table), "learning_rate").chart
+    assert chart.panels[0].series[0].label == "Ring (diverged at 0.4 and 0.8)"
+    assert chart.y.is_log
 
 
 def test_a_method_with_a_diverged_seed_is_not_bold(tmp_path):
