@@ -68,6 +68,8 @@ _MARKS = {
 }
 _DIVERGED = "diverged"
 _VOLUMES_NOTE = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
+_MEAN_REPLICA_NOTE = " Mean replica: the model with the workers' averaged parameters."
+_MEAN_WORKER_NOTE = " Mean worker: the average of their scores."
 _ROUNDING = 1e-12  # scores that differ by a smaller share count as equal
 # A table's numbers are printed without exponents if they lie in this range, and within this ratio.
 _PLAIN_RANGE = (1e-3, 1e6)
@@ -240,6 +242,8 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
         are_all_undecided = len(undecided_sizes) == len(rows_by_size)
         sizes = "any size" if are_all_undecided else " or at ".join(undecided_sizes)
         note += f" Paired 95% intervals do not separate the best mean from all others at {sizes}."
+    if len({runs.length for runs in rows}) > 1:
+        note += f" The runs differ in length: {labels.lengths(rows)}."
     shown_labels = {row.label for row, _ in cells}
     absent_rows = [row for row in table.rows if row.label not in shown_labels]
     if absent_rows:
@@ -426,6 +430,9 @@ def _summary(
         note += f"bytes as a share of {reference}.{_VOLUMES_NOTE}"
     else:
         note += f"bytes sent as a share of {reference}."
+    note += _MEAN_REPLICA_NOTE
+    if rows[0].main_score == "mean":
+        note += _MEAN_WORKER_NOTE
     note += optimizer_warning(rows) + _footnotes(lines)
     title = f"{table.title}; {length}" if length else table.title
     return Grid(title, header, tuple(lines), note).without_empty_columns()
@@ -469,10 +476,10 @@ def details(rows: Sequence[RowRuns]) -> Grid:
     header = tuple(cells(rows[0]))
     lines = tuple(tuple(cells(runs).values()) for runs in rows)
     note = (
-        f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
-        "Mean worker: the average of their scores. Range: from the worst to the best worker of all "
-        "runs. Distance: the consensus distance √(mean ‖θ_i − θ̄‖²) at the end. MB sent: by a worker, "
-        "on average. Steps/s depend on the machine and its load, so they do not compare rows."
+        f"Test {_with_unit(metric)}.{_MEAN_REPLICA_NOTE}{_MEAN_WORKER_NOTE} Range: from the worst to "
+        "the best worker of all runs. Distance: the consensus distance √(mean ‖θ_i − θ̄‖²) at the end. "
+        "MB sent: by a worker, on average. Steps/s depend on the machine and its load, so they do not "
+        "compare rows."
     )
     if len(byte_counts) > 1:
         note += _VOLUMES_NOTE

@@ -145,8 +145,8 @@ def plot(
         note += ", cut at the lowest seed"
 
     # Arrange the curves in panels.
-    # Tuning compares the best scores, which a few poor ones would crowd at the end of a linear axis.
-    y_axis = _y_axis(curves, quantity, yscale, log_ratio=_ONE_DECADE if is_tuned else _TWO_DECADES)
+    # Over a decade, a linear axis would crowd the lowest points at its end, and cut their markers.
+    y_axis = _y_axis(curves, quantity, yscale, log_ratio=_ONE_DECADE if is_points else _TWO_DECADES)
     free = _free_settings(curves, setting, is_points)
     if table.sizes:
         panels = _panels_of_sizes(curves, setting, free, in_panels)

@@ -140,7 +140,7 @@ class TableResults:
           band: what bands and bars span: "seeds" (± 1 standard deviation), "interval" (the 95%
             confidence interval of the mean), "workers" (the worst to the best), or None.
           yscale: "linear" or "log". Default: "log" if the values are positive and span over two
-            decades (one, over a tuned `x`), or if `ax` has that scale.
+            decades (one, if the plot shows points), or if `ax` has that scale.
           rows: the labels of the rows to draw, or names of methods. Default: all.
           table: the name of the table, if the folder has several.
           ax: matplotlib axes to draw all rows on, with a line style for each size; or an array with

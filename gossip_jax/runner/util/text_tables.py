@@ -109,7 +109,7 @@ class Grid:
                 r"\centering",
                 rf"\caption{{{escaping.latex(self.title)}. {escaping.latex(self.note)}}}",
                 rf"\label{{tab:{key}}}",
-                r"\smallskip",
+                r"\medskip",
                 r"\providecommand{\resizebox}[3]{#3}",
                 r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
                 rf"\begin{{tabular}}{{{column_formats}}}",

@@ -103,6 +103,7 @@ def test_the_main_table_has_methods_down_and_sizes_across_with_the_best_in_bold(
     assert scores.lines[0] == ("Ring", "1.00e-03 ± 1.00e-04", "1.00e-14 ± 1.00e-15‡")
     assert scores.bold == {(1, 1), (0, 2)}
     assert "separate" not in scores.note
+    assert "3 epochs or 6 epochs" in scores.note
     assert "**1.00e-14 ± 1.00e-15‡**" in report.pages["REPORT"].text
     assert "<b>1.00e-14 ± 1.00e-15‡</b>" in scores.html()
     assert "<strong>1.00e-14 ± 1.00e-15‡</strong>" in html_page.render(report)
@@ -150,7 +151,7 @@ def test_the_main_table_names_the_sizes_at_which_a_lead_is_not_significant(small
             write_descent(tmp_path, table, row, 0.5 + sign * noise + gaps.get(row.short_label, 0), seed)
     (grid,) = comparison.by_size(Results(tmp_path, [table]), table, None).values()
     assert grid.bold == {(1, 1), (1, 2)}
-    assert grid.note.endswith(named)
+    assert named in grid.note
 
 
 def test_an_unfinished_table_names_its_missing_rows_and_claims_no_spread(tmp_path):
@@ -183,6 +184,16 @@ def test_a_figure_of_tuning_names_the_rates_that_diverged_and_spreads_the_best_s
     chart = plot(Results(tmp_path, [table]).of(table), "learning_rate").chart
     assert chart.panels[0].series[0].label == "Ring (diverged at 0.4 and 0.8)"
     assert chart.y.is_log
+
+
+@pytest.mark.parametrize("lowest", [0.02, 0.11])
+def test_the_lowest_point_has_room_for_its_marker(lowest, tmp_path):
+    table = study(METHODS, SIZES[:1])
+    for row, last in zip(table.rows, (1.0, lowest), strict=True):
+        write_descent(tmp_path, table, row, last)
+    axes = results_of(tmp_path, table).plot(x="bytes", y="test_distance", ax=new_axes())
+    _, height = (axes.transScale + axes.transLimits).transform((1, lowest))
+    assert height > 0.04  # as a share of the axis
 
 
 def test_a_method_with_a_diverged_seed_is_not_bold(tmp_path):
