@@ -38,7 +38,7 @@ from gossip_jax.runner.report.document import (
 from gossip_jax.runner.storage.pictures import plot_shards
 from gossip_jax.runner.util import escaping, ownership
 
-_REVISION = 4
+_REVISION = 5
 """Raise it when charts are drawn differently, so that existing PNG files are replaced."""
 
 _DIGEST_KEY = "gossip_jax chart"
