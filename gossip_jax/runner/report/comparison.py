@@ -107,18 +107,21 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     }
 
 
-def close_rivals(leader: RowRuns, others: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
+def close_rivals(leader: RowRuns, rows: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
     """Returns the other rows that the runs do not separate from the row with the best mean.
 
     The leader is separated from a row if their printed scores differ, and the paired 95% interval of
     their difference excludes 0.
     """
     of = leader.main_score
+    leader_score = score_text(leader, of, metric)
     rivals: list[RowRuns] = []
-    for runs in others:
+    for runs in rows:
+        if runs is leader:
+            continue
         lead = paired(leader, runs, of)
         is_significant = lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0
-        is_visible = score_text(runs, of, metric) != score_text(leader, of, metric)
+        is_visible = score_text(runs, of, metric) != leader_score
         if not (is_significant and is_visible):
             rivals.append(runs)
     return rivals
@@ -224,10 +227,8 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
         ranked = [runs for runs in compared if not runs.diverged_seeds]
         leaders = _best(ranked, metric)
         best.update((runs.row.method, size) for runs in leaders)
-        if leaders:
-            others = [runs for runs in ranked if runs is not leaders[0]]
-            if close_rivals(leaders[0], others, metric):
-                undecided_sizes.append(size)
+        if leaders and close_rivals(leaders[0], ranked, metric):
+            undecided_sizes.append(size)
 
     has_one_seed = labels.number_of_seeds(rows) == "1"
     seeds = labels.seeds_in_words(rows)

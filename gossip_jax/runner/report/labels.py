@@ -216,21 +216,22 @@ def incidents(rows: Sequence[RowRuns], setting: str = "") -> tuple[str, ...]:
 
     If the rows are single runs at several values of a `setting`, the values that diverged are named.
     """
-    counts = {
-        "diverged": sum(len(runs.diverged_seeds) for runs in rows),
-        "ended early": sum(runs.num_ended_early for runs in rows),
-    }
     total = sum(runs.num_runs for runs in rows)
+    num_diverged = sum(len(runs.diverged_seeds) for runs in rows)
+    num_ended_early = sum(runs.num_ended_early for runs in rows)
     is_run_for_each_value = bool(setting) and total == len(rows) > 1
+
+    def counted(count: int, incident: str) -> str:
+        return f"{count} of {total} {incident}" if total > 1 else incident
+
     remarks: list[str] = []
-    for incident, count in counts.items():
-        if count and incident == "diverged" and is_run_for_each_value:
-            values = [runs.settings[setting] for runs in rows if runs.diverged_seeds]
-            remarks.append(
-                f"diverged at {' and '.join(value_text(setting, value) for value in values)}"
-            )
-        elif count:
-            remarks.append(f"{count} of {total} {incident}" if total > 1 else incident)
+    if num_diverged and is_run_for_each_value:
+        values = [value_text(setting, runs.settings[setting]) for runs in rows if runs.diverged_seeds]
+        remarks.append(f"diverged at {' and '.join(values)}")
+    elif num_diverged:
+        remarks.append(counted(num_diverged, "diverged"))
+    if num_ended_early:
+        remarks.append(counted(num_ended_early, "ended early"))
     if any(runs.has_identical_seeds for runs in rows):
         remarks.append("identical seeds")
     return tuple(remarks)

@@ -62,8 +62,7 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str, metri
     if not np.isfinite(leader.scores(of)).all():
         return f"No row has a finite test {metric.label} with all its seeds."
     score = comparison.score_text(leader, of, metric)
-    others = [runs for runs in rows if runs is not leader]
-    close_rivals = [names[runs.row.label] for runs in comparison.close_rivals(leader, others, metric)]
+    close_rivals = [names[runs.row.label] for runs in comparison.close_rivals(leader, rows, metric)]
     if metric.is_share:
         score += "%"
     volume = plotted_volume([leader])
@@ -72,11 +71,11 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str, metri
         f"({SCORES[of]}, n = {len(leader.records)}). "
         f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(leader))}."
     )
-    if not others:
+    if len(rows) == 1:
         return text
     scope_phrase = f"Among {_scope(rows, size)},"
     if close_rivals:
-        are_all_close = len(close_rivals) == len(others) > 1
+        are_all_close = len(rows) > 2 and len(close_rivals) == len(rows) - 1
         rivals = "any other" if are_all_close else _listed(close_rivals)
         doubt = f"these runs do not separate it from {rivals}"
         return f"{text} {scope_phrase} none has a better mean, but {doubt}."
